@@ -90,9 +90,9 @@ class ClusterAssembly:
         from ciphermq.cluster.engine.policies import read_hazards
 
         api = configured_api(section)
-        # Without the management API, the policies can't be checked. Don't return that as a warning,
-        # because `--strict` fails on warnings, and must keep accepting a configuration without that
-        # API.
+        # Without the management API, the policies can't be checked. Don't report that as a warning:
+        # the command's option `--strict` fails on any warning, and it must keep accepting
+        # configurations without the management API.
         if api is None:
             return PolicyCheck(False, POLICIES_NOT_CHECKED, [])
         try:

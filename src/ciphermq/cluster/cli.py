@@ -185,7 +185,11 @@ def _show_status(note: MoveNote | None, *, absent: bool, as_json: bool, vhost: s
 
 
 def _not_reversed(note: MoveNote) -> str:
-    """Return the error text for when the recorded move goes to another engine than we asked for."""
+    """Return the error text for when the move that is under way goes to the wrong engine.
+
+    Either another command has requested that move, or the move could not be reversed as this
+    command asked.
+    """
     if not note.not_turned:
         return f'another command has asked for a move to engine.kind = "{note.target}"'
     return (

@@ -34,8 +34,9 @@ which returns no rows unless a CRL has changed.
 """
 
 _EXTRA_ROWS: Final = 8
-"""How many database rows each CA has for further CRLs, beside the row for its CRL in use. An older
-CRL needs such a row only while it revokes a certificate that no newer CRL revokes.
+"""How many extra database rows each CA has, beside the main row that holds its CRL in use. The
+extra rows hold the CA's other CRLs that still matter: those that are dated in the future, and older
+ones that revoke a certificate that no newer CRL revokes.
 """
 
 _log = get_logger("server")
@@ -66,7 +67,9 @@ class SharedCrls:
         self._now_ms = now_ms
         self._changed = changed
         self._rows: dict[x509.Certificate, list[_CheckedRow]] = {}
-        """For each CA, the row for the CRL in use, followed by the extra rows."""
+        """Each CA's database rows: first the main row, which holds the CRL in use, and then the
+        extra rows for the CA's other CRLs (see `_EXTRA_ROWS`).
+        """
         self._failing = False
 
     async def watch(self) -> None:
@@ -140,10 +143,14 @@ class SharedCrls:
         parts: Sequence[RevocationList],
         in_first: RevocationList | None,
     ) -> int:
-        """Store a CA's further CRLs in its extra `rows`; return how many found no free row.
+        """Store those of a CA's CRLs that are still needed beside the one in its main row.
 
-        `parts` are this server's CRLs of that CA, and `in_first` is the CRL that the CA's main row
-        will hold. That CRL is left out, and so is any older CRL that adds no revocation.
+        The database has one main row for each CA's CRL in use. A server may also hold a CRL that is
+        dated in the future, or an older CRL with revocations that the newer ones lack. Each such
+        CRL goes into one of the CA's extra `rows`.
+
+        `parts` are all of this server's CRLs of the CA, and `in_first` is the CRL that the main row
+        will hold. Return the number of CRLs for which no row was free.
         """
         kept = crl_merge.without_redundant([*parts, in_first] if in_first else parts)
         wanted = {crl.der: crl for crl in kept if in_first is None or crl.der != in_first.der}
@@ -168,8 +175,8 @@ class SharedCrls:
             return True
         now_ms = self._now_ms()
         if there.is_postdated(now_ms) and there.number >= own.number:
-            # Keep the stored CRL. It looks as if it were dated in the future, but our own clock may
-            # be wrong.
+            # The stored CRL seems to be dated in the future, but our own clock may be wrong. So
+            # don't overwrite it.
             return False
         return crl_merge.merge((), [there, own], now_ms)[0].der != there.der
 

@@ -1,8 +1,8 @@
 """Stores the newest CRL of each CA in PostgreSQL, where several servers share it.
 
-This module verifies nothing. A row doesn't store the CRL's number either, because a forged high
-number would keep real CRLs out. The caller verifies a row's CRL, and replaces it if it is invalid
-or old.
+This module doesn't verify the CRLs. The caller verifies each row's CRL, and replaces it if it is
+invalid or old. For the same reason, the table has no column for the CRL's sequence number: an
+unverified, forged high number would keep real CRLs from being stored.
 """
 
 from __future__ import annotations
@@ -77,7 +77,7 @@ class PostgresCrls:
         return {ca: StoredCrl(digest, der) for ca, digest, der in rows}
 
     async def replace(self, ca: bytes, digest: bytes, der: bytes) -> None:
-        """Store a CRL if the row still has `digest` (compare-and-set).
+        """Store a CA's CRL, but only if the row's current CRL still has the hash `digest`.
 
         The condition matters because another server may have stored a newer CRL since the row was
         read.

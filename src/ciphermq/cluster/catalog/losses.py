@@ -1,4 +1,4 @@
-"""Records in PostgreSQL that RabbitMQ has lost a queue, so that all servers learn of it."""
+"""A PostgreSQL table through which all servers learn that RabbitMQ has lost a queue."""
 
 from __future__ import annotations
 

@@ -189,8 +189,8 @@ class PostgresPayloads:
     ) -> SharedPayload:
         """Add a payload unless it exists, and return it.
 
-        If a payload of the same name was deleted, it is replaced. With the state `MOVING`, a
-        payload that has `ENDED` is replaced too.
+        An existing payload of the same name is replaced if it is marked as `DELETED`. If the
+        argument `state` is `MOVING`, a payload in the state `ENDED` is replaced too.
         """
         last = PayloadState.PUBLISHED if state == PayloadState.MOVING else PayloadState.ENDED
         while True:
@@ -281,10 +281,10 @@ class PostgresPayloads:
             async with connection.transaction():
                 found = _payload(await connection.fetchrow(_LOCK, name))
                 if found is not None and found.state == PayloadState.OPEN:
-                    # An earlier attempt to publish the payload's message may have recorded other
-                    # queues, because the exchange's bindings can change. Delete those rows. If the
-                    # earlier message has since become a dead letter, the row for the dead-letter
-                    # queue is kept, because it has a `placed_ms`.
+                    # An earlier attempt to publish the manifest may have recorded different queues,
+                    # if the exchange's bindings have changed since. So delete the rows of that
+                    # attempt. If its manifest has become a dead letter meanwhile, the row for the
+                    # dead-letter queue stays: the statement spares rows that have a `placed_ms`.
                     await connection.execute(_FORGET_PLACES, name)
                     await connection.execute(_PLACE, name, queues, 0)
                     await connection.execute(_SET_STATE, name, 0, 0, now_ms)
@@ -340,9 +340,10 @@ class PostgresPayloads:
         await self._pool.ask(settle)
 
     async def place(self, name: str, places: Iterable[tuple[str, int]]) -> None:
-        """Record that a payload's manifest is in `places`: pairs of queue and time of entry.
+        """Record the queues that hold a large payload's manifest.
 
-        Do nothing if there is no such payload.
+        Each of `places` is a queue's name and the time at which the manifest entered that queue. Do
+        nothing if there is no such payload.
         """
 
         async def place(connection: Any) -> None:
@@ -361,11 +362,11 @@ class PostgresPayloads:
         await self._pool.ask(lambda each: each.execute(_SET_STATE, name, published, moving, now_ms))
 
     async def place_moved(self, name: str, queue: str, placed_ms: int) -> None:
-        """Record that a payload's message has moved from a server's journal into `queue`.
+        """Record that a payload's manifest has moved from a server's journal into `queue`.
 
-        The message may have been in this queue before, and have moved from there to the journal.
-        The table then has a row which says that the message has left the queue, and that row is
-        reset.
+        The manifest may be returning to a queue from which it was once moved to the journal. The
+        table then still has a row which says that the manifest has left the queue. This call resets
+        that row.
         """
         await self._pool.ask(lambda each: each.execute(_PLACE_AGAIN, name, queue, placed_ms))
 
@@ -380,7 +381,7 @@ class PostgresPayloads:
     # --- clean-up -----------------------------------------------------------------------------
 
     async def abandon(self, before_ms: int) -> list[SharedPayload]:
-        """Delete the payloads to which their senders have added nothing since `before_ms`.
+        """Delete the unfinished payloads that have received no chunk since `before_ms`.
 
         A payload is kept if its final message (the manifest) may be in a queue, even though the
         sender got no confirm for that message.
@@ -401,7 +402,7 @@ class PostgresPayloads:
         await self._pool.ask(lambda each: each.execute(_REMOVE_OLD, forget_ms))
 
     async def _remove_some(self, name: str = "") -> bool:
-        """Delete some chunks of a payload that has ended or was deleted.
+        """Delete some chunks of a payload that is in the state `ENDED` or `DELETED`.
 
         If `name` is empty, any such payload is chosen. Return whether there may be more to delete.
         """

@@ -165,8 +165,9 @@ class PostgresTopology:
     async def add(self, spec: Spec) -> Spec:
         """Add a queue or an exchange unless its name exists, and return the stored settings.
 
-        A queue may be marked as a leftover, because its messages were moved to a server's journal.
-        Adding the queue removes that mark.
+        When the queues are moved from the cluster to a server's journal, the emptied queues stay in
+        RabbitMQ, and the catalog marks them as leftovers. Adding such a queue again removes its
+        mark.
         """
         table, text = _TABLE_OF[type(spec)], _encode(spec)
 
@@ -234,10 +235,10 @@ class PostgresTopology:
         await self._pool.ask(lambda connection: connection.execute(_FORGET, queues))
 
     async def has_moved_back(self) -> bool:
-        """Return whether a server has moved the queues back to its journal, or has begun to."""
+        """Return whether a server has begun or finished moving the queues back to its journal."""
         return bool(await self._pool.ask(lambda connection: connection.fetchval(_MOVED_BACK)))
 
     async def set_moved_back(self, *, moved: bool) -> None:
-        """Record whether a server has moved the queues back to its journal, or has begun to."""
+        """Record whether a server has begun or finished moving the queues back to its journal."""
         statement = _NOTE_MOVED_BACK if moved else FORGET_MOVED_BACK
         await self._pool.ask(lambda connection: connection.execute(statement))

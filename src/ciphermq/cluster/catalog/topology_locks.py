@@ -1,10 +1,15 @@
 """Locks the PostgreSQL row of a queue, exchange or binding while RabbitMQ is being changed.
 
 The locks keep one server from recreating in RabbitMQ what another server is deleting. A server
-deletes a queue in RabbitMQ while it holds the lock on the queue's row. To delete an exchange or a
-binding, it removes the row first, and older servers do the same for a queue. So a server that
-declares something under the row's lock is safe from a concurrent deletion: either the row is
-already gone and nothing is declared, or the deletion waits for the lock.
+declares an object in RabbitMQ while it holds the lock on the object's row. That is safe with both
+ways of deleting:
+
+A queue is deleted in RabbitMQ under the same lock, so the deletion and the declaration can't
+overlap.
+
+For an exchange or a binding, the row is removed first, and the object in RabbitMQ afterwards.
+Servers of earlier releases delete queues in this way too. If the row is already gone, nothing is
+declared. Otherwise the row's removal waits for the lock, and the deletion follows the declaration.
 """
 
 from __future__ import annotations
@@ -21,8 +26,8 @@ T = TypeVar("T")
 Spec = TypeVar("Spec", QueueSpec, ExchangeSpec)
 
 _BUSY_TIMEOUT: Final = 30.0
-"""Seconds to wait for a database connection when all connections for locking are in use by work
-that waits for RabbitMQ.
+"""Seconds to wait for a database connection on which to lock a row. Only part of the pool may be
+used for locks, and each lock's holder keeps its connection while it waits for RabbitMQ.
 """
 
 # Unlike FOR UPDATE, FOR NO KEY UPDATE lets other servers insert rows that reference the locked row.
@@ -30,8 +35,8 @@ _QUEUE: Final = "SELECT settings FROM ciphermq_queues WHERE name = $1 FOR NO KEY
 _EXCHANGE: Final = "SELECT settings FROM ciphermq_exchanges WHERE name = $1 FOR NO KEY UPDATE"
 _REMOVE_QUEUE: Final = "DELETE FROM ciphermq_queues WHERE name = $1"
 _BINDINGS_OF: Final = "SELECT exchange, queue, routing_key FROM ciphermq_bindings WHERE queue = $1"
-# A binding's row that another transaction has locked is being deleted, so skip it. Waiting for its
-# lock could deadlock with a cascading deletion.
+# If another transaction has locked a binding's row, that transaction is deleting the binding. So
+# skip such a row. Waiting for its lock could deadlock with a cascading deletion.
 _BINDINGS: Final = """
     SELECT exchange, queue, routing_key FROM ciphermq_bindings
     WHERE (exchange, queue, routing_key) IN (

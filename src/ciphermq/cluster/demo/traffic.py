@@ -38,9 +38,9 @@ class Traffic:
 
     When the block ends, every confirmed message has either arrived or counts as lost.
 
-    The clients run in a background thread, and the caller's thread starts the nodes and servers.
-    The roles can't be swapped, because the kernel kills those processes when the thread that
-    started them ends.
+    The clients run in a background thread, and the caller's thread starts the nodes and servers. It
+    can't be the other way round: the kernel kills the node and server processes when the thread
+    that started them ends, so a background thread must not start them.
     """
 
     def __init__(

@@ -1,4 +1,8 @@
-"""Remembers a channel's last acked batches, to order later batches if the channel is lost."""
+"""Remembers the batches that were most recently acknowledged on an AMQP channel.
+
+If the channel is lost, the batches on the next channel may have to be put back in order (see
+`order`). That needs to know which earlier batches have already been delivered.
+"""
 
 from __future__ import annotations
 
@@ -12,10 +16,10 @@ class AckedBatches:
     """The most recently acknowledged batches overall, and the last one of each sender."""
 
     def __init__(self, latest: int) -> None:
-        """Keep the `latest` most recently acknowledged batches, from all senders together.
+        """Create the record. `latest` is how many batches it keeps, from all senders together.
 
-        `latest` should be at least the number of batches that RabbitMQ can redeliver after the node
-        that delivered them was cut off from its cluster.
+        If a node is cut off from its cluster, recent acks can be lost, and RabbitMQ then redelivers
+        those batches. `latest` should be large enough to cover all of them.
         """
         self._latest: deque[tuple[str, str]] = deque(maxlen=latest)
         self._last: dict[str, str] = {}

@@ -28,8 +28,8 @@ from ciphermq.server.engine.interface import OldestSealed
 
 _HELD: Final = "held "
 """The prefix of the notice in which a server tells the others how old its unsettled messages are.
-The notice has the server's name, and the time of its oldest message in each queue that has old
-ones.
+The notice has the server's name and, for each queue in which the server has held a message for some
+seconds, the time since which its oldest message has waited.
 """
 _SHARE_INTERVAL: Final = 5.0
 _SHARED_FOR: Final = 3 * _SHARE_INTERVAL
@@ -37,9 +37,10 @@ _SHARED_FOR: Final = 3 * _SHARE_INTERVAL
 repeats it. Otherwise a stopped server's report would count for ever.
 """
 _LONGEST_WAIT: Final = 15.0
-"""Seconds that a search for the oldest sealing times may wait behind other such searches before it
-is skipped. Each search asks all servers. An older server never answers, so each search then runs
-into its timeout, and the requests of many clients would pile up.
+"""How many seconds a `SealingSurvey` may wait for earlier surveys before it is skipped. Surveys run
+one at a time, and each asks all servers when their oldest batches were sealed. A server of an
+earlier release never answers, so every survey would take its full timeout. Without this limit, the
+requests of many clients would then pile up.
 """
 _SUBJECT: Final = "sealed"
 _UNKNOWN: Final = -1
@@ -60,7 +61,10 @@ class HeldAges:
         self._others: dict[str, tuple[float, dict[str, int]]] = {}
 
     def oldest_ms(self, name: str) -> int:
-        """Return since when a queue's oldest unsettled message at any server has waited, or 0."""
+        """Return the time since which a queue's oldest unsettled message has waited.
+
+        This covers the messages that any server holds. Return 0 if there is none.
+        """
         others = (times.get(name, 0) for _, times in self._others.values())
         return earliest([self._oldest_here_ms(name), *others])
 
@@ -93,9 +97,10 @@ class HeldAges:
 
 
 class SealingSurvey:
-    """Finds when the oldest batch in each queue was sealed, in RabbitMQ or at any server.
+    """Finds out when the oldest batch of each queue was sealed (encrypted) by its sender.
 
-    The result also says whether every batch could be inspected.
+    A survey looks at the batches in RabbitMQ, and at those that any server holds. Its result also
+    says whether every batch could be inspected.
     """
 
     def __init__(
@@ -132,10 +137,10 @@ class SealingSurvey:
         return found
 
     async def _survey(self, names: list[str], since_ms: int) -> RollResult:
-        """Collect the sealing times from all servers and from RabbitMQ.
+        """Ask all servers, and check in RabbitMQ, when each queue's oldest batch was sealed.
 
-        A batch can move between a server, a delay queue and its own queue while we look. So the
-        servers and the delay queues are checked both before and after the queues themselves.
+        A batch can move between a server, a delay queue and its destination queue while we look. So
+        the servers and the delay queues are checked both before and after the destination queues.
         """
         delayed = await self._has_delayed()
         before = await self._roll_call.ask(_SUBJECT, names, since_ms)
@@ -181,8 +186,8 @@ class SealingSurvey:
         readers = self._readers.of(name)
         if any(each.order or each.checking for each in readers):
             return _UNKNOWN
-        # Also look at the broker's own `Queue` for this name. It holds the dead letters that this
-        # server has not yet published to RabbitMQ.
+        # Besides the readers' queues, look at the `Queue` object that stands for the declared
+        # queue. It holds any dead letters that this server has not yet published to RabbitMQ.
         queues = filter(None, [self._queues.get(name), *(each.queue for each in readers)])
         return _oldest_of((entry for queue in queues for entry in queue.entries()), since_ms)
 
@@ -190,8 +195,8 @@ class SealingSurvey:
 def _oldest_of(entries: Iterable[QueueEntry], since_ms: int) -> int:
     ids = [entry.batch.id for entry in entries if needs_key(entry)]
     recent = [each for each in ids if each >> TIME_SHIFT >= since_ms]
-    # A batch may be the manifest of a large payload, whose chunks may have been sealed days before
-    # it. So the oldest sealing time is unknown then.
+    # A batch may be the manifest of a large payload. The payload's chunks may have been sealed days
+    # before the manifest, so in that case we can't tell the oldest sealing time.
     if any(map(may_be_manifest, recent)):
         return _UNKNOWN
     return earliest(each >> TIME_SHIFT for each in recent)

@@ -7,15 +7,18 @@ first batch arrived no earlier than either of these times:
 1. the last time at which the queue was counted as empty, was purged, or did not exist yet;
 2. the arrival time of the last batch that left the queue, by delivery or by expiry.
 
-The age is counted from the later of the two times, so it is an upper bound. The bound is tight
-where it matters. If nobody consumes, it is off by at most the interval between two counts. If
-consumers are slow, it is off by at most the gap between two batches. Each server sees only its own
-deliveries, so for queues with a backlog the servers tell each other when their last delivered batch
-arrived in the queue. Without that, a busy queue would look stuck at every other server.
+The age is counted from the later of the two times, so it is an upper bound. The bound is close to
+the real age when a queue is stuck or slow. If nobody consumes, it is off by at most the interval at
+which the servers count the queue's batches. If consumers are slow, it is off by at most the time
+between the arrivals of two batches.
 
-The estimate is too low in two cases. A batch that returns to its queue may be counted from its
-return. And if no running server knows either time, the age is counted from when the backlog was
-first seen.
+Each server sees only its own deliveries, so for queues with a backlog the servers tell each other
+when their last delivered batch arrived in the queue. Without that, a busy queue would look stuck at
+every other server.
+
+The estimate is too low in two cases. If a batch is delivered and then returned to its queue, its
+age may be counted from that return. And if no running server knows either time, the age is counted
+from when the backlog was first seen.
 """
 
 from __future__ import annotations
@@ -86,8 +89,8 @@ class Backlog:
         self._now_ms = time_of_day
         self._queues: dict[str, _Waiting] = {}
         self._listed_ms = 0
-        """When `listed` last got the names of all queues. A queue that was not among them was
-        created later, so its batches can't be older than this.
+        """The time of the last call of `listed`, which gives the names of all queues. A queue that
+        was not in that list was created later, so its batches can't have arrived before this time.
         """
         self._must_request = True
 

@@ -143,10 +143,10 @@ class QueueBrowser:
         waiting: int,
         on_removal: Callable[[list[BatchState], str], Awaitable[None]],
     ) -> int:
-        """Remove the `waiting` batches of a queue in RabbitMQ; return how many were there.
+        """Remove a queue's batches from RabbitMQ, and return how many were removed.
 
-        The batches are fetched and acked in groups. `on_removal` is awaited for each group before
-        it is acked.
+        `waiting` is the number of batches that the queue is expected to have. They are fetched and
+        acked in groups. `on_removal` is awaited for each group before it is acked.
         """
         arrived: asyncio.Queue[DeliveredMessage] = asyncio.Queue()
         removed = 0
@@ -176,11 +176,12 @@ class QueueBrowser:
         at_least: int,
         check: RedriveCheck | None = None,
     ) -> int:
-        """Move up to `most` dead letters back to their queues; return how many messages.
+        """Move up to `most` dead letters back to their queues; return how many moved.
 
         `waiting` is RabbitMQ's count of the queue's batches. The redrive stops after that many, so
-        that a message that becomes a dead letter again is not moved twice. `at_least` is the number
-        of batches that are certainly in the queue, although RabbitMQ may still be requeueing them.
+        that a message that becomes a dead letter again is not moved twice. That count may miss
+        batches that RabbitMQ is still requeuing. So `at_least` gives the number of batches that are
+        certain to be in the queue, and the redrive waits briefly for them.
         """
         moved = seen = kept = polls = 0
         problem: Refused | None = None

@@ -120,12 +120,12 @@ class ClusterConnection:
         return self._connecting_since is not None
 
     def is_cut_off(self) -> bool:
-        """Return whether no node has accepted a connection for so long that we are cut off.
+        """Return whether reconnecting has failed for so long that this server counts as cut off.
 
-        This becomes True only when the last node must have dropped our old connection by its
-        heartbeat timeout. Until then that node may keep our unacked deliveries, even if a firewall
-        has reset our end of the connection. If a receiver moved to another server sooner, it would
-        get newer messages before those.
+        A server that is cut off makes its receivers move to other servers. But the node that we
+        were last connected to may keep our unacked deliveries until its heartbeat timeout, even if
+        a firewall has reset our end of the connection. A receiver that moved before then would get
+        newer messages ahead of those deliveries. So this is True only after that timeout.
         """
         since = self._connecting_since
         if since is None:
@@ -152,7 +152,8 @@ class ClusterConnection:
             if self._connection is not None:
                 if not self._connection.is_closed:
                     return self._connection
-                self._next += 1  # the last node may be down, so start with the next
+                # The node of the lost connection may be down, so try the next node first.
+                self._next += 1
             if self._connecting_since is None:
                 self._connecting_since = asyncio.get_running_loop().time()
             try:

@@ -116,8 +116,9 @@ def arguments(spec: QueueSpec) -> dict[str, Any]:
     """Return the arguments with which a queue is declared in RabbitMQ.
 
     A queue's arguments can never change in RabbitMQ, so they come from its original declaration,
-    not from later updates. But a limit may have been raised while the queue was in a server's
-    journal. Such a limit is left out, or RabbitMQ would enforce the lower value.
+    not from later updates. There is one exception. Before a queue was moved here from a server's
+    journal, an update may have raised one of its limits above the declared value. Such a limit is
+    left out, because RabbitMQ would otherwise enforce the old, lower value.
     """
     if spec.declared is not None:
         unlimited = {member: getattr(_DEFAULTS, member) for member in exceeded(spec)}
@@ -205,7 +206,7 @@ class Declarations:
         """Declare a queue."""
         # Add the argument that makes RabbitMQ requeue a lost node's deliveries at once, which helps
         # to keep their order. Leave it out for the servers' internal queues: their order doesn't
-        # matter, and older servers declare them without this argument at each start.
+        # matter, and servers of earlier releases declare them without this argument at each start.
         prompt = {} if spec.name.startswith(RESERVED) else {_PROMPT_RETURN: 0}
         try:
             await self._declare(spec.name, arguments(spec) | prompt)
@@ -354,7 +355,7 @@ class Declarations:
         queues are then counted on a new channel.
         """
         left = 0
-        # Stop if an attempt has not got through any of the queues, which happens when no channel
+        # Stop if a whole attempt has removed no queue from `names`, which happens when no channel
         # can be opened. The next periodic count tries again.
         while 0 < len(names) != left:
             left = len(names)

@@ -142,8 +142,8 @@ class DelayedBatches:
                 if any([await self._repair.queue(name) for name in names]):
                     raise Unavailable(str(error)) from error
                 _log.warning("a delayed batch is dropped: its queue was deleted", queue=names[0])
-        # Turn every refusal into `Unavailable`, so that the caller retries. This includes refusals
-        # by a limit that was lowered while the batch waited.
+        # Turn every refusal into `Unavailable`, so that the caller retries. Do that even if a queue
+        # refuses the batch because its limit was lowered during the batch's delay.
         except Refused as error:
             self._forwarded.pop(message_id, None)
             raise Unavailable(str(error)) from error

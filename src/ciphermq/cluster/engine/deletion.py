@@ -98,8 +98,9 @@ class ConditionalDeletion:
     async def _require_unused(self, name: str) -> None:
         if consumers := (await self._declarations.exact_counts(name)).consumers:
             raise _in_use(name, consumers)
-        # Check this server's own consumers again. We have paused our reading of the queue, so
-        # RabbitMQ doesn't know of a client that has started to consume here since.
+        # Check again that no client of this server consumes the queue. This server has stopped
+        # reading the queue for the deletion, so RabbitMQ's count would miss a client that has
+        # started to consume here meanwhile.
         self._check_here(name, if_empty=False, if_unused=True)
 
     def _check_here(self, name: str, *, if_empty: bool, if_unused: bool) -> None:
@@ -147,8 +148,9 @@ class ConditionalDeletion:
         async def delete(spec: QueueSpec) -> None:
             async with self._declarations.probe(name) as probe:
                 _require_empty(name, await probe.counts(), if_unused=if_unused)
-                # Only now tell all servers to refuse batches for the queue. If that came before the
-                # first check, a deletion that is refused anyway would disturb senders.
+                # Tell all servers to refuse batches for the queue only now that it has been found
+                # empty. If we did that before the first check, senders would be disturbed even by a
+                # deletion that is going to be refused.
                 deletion = await fence.enter_async_context(self._fence.around(name))
                 _require_empty(name, await probe.counts(), if_unused=if_unused)
                 self._check_here(name, if_empty=True, if_unused=if_unused)

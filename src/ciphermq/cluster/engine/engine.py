@@ -120,8 +120,8 @@ class RabbitEngine:
     ) -> None:
         """Prepare the engine. `topology` stores the declarations that the cluster's servers share.
 
-        `may_return` matters if the cluster's queues were moved back to a server's journal. If it is
-        False, `start` then refuses to use the cluster.
+        A server may have moved the cluster's queues out of RabbitMQ, back to its own journal. In
+        that case, `start` refuses to use the cluster unless `may_return` is True.
         """
         self._may_return = may_return
         self.clock = clock or BrokerClock()
@@ -227,7 +227,8 @@ class RabbitEngine:
         try:
             async with asyncio.timeout(_STOP_TIMEOUT):
                 await self._manager.stop()
-                await self._tasks.finish()  # a channel lost meanwhile may have started more tasks
+                # If a channel was lost while the readers stopped, that may have started more tasks.
+                await self._tasks.finish()
                 await self._intake.timeouts.stop()
         except TimeoutError:
             _log.warning("RabbitMQ does not answer: it will redeliver the unacknowledged messages")
@@ -241,9 +242,11 @@ class RabbitEngine:
         await self._reading.close()
 
     def deduplicate_with(self, key: bytes, published: Iterable[DedupRecord]) -> None:
-        """From now on, drop duplicates of the batches that were `published` at the former engine.
+        """Take over the deduplication index of the engine from which the queues are being moved.
 
-        Batches are recognised by a keyed hash. `key` is the former engine's key for that hash.
+        `published` has the batches that the former engine has accepted, whose duplicates are then
+        dropped here. Batches are recognised by a keyed hash, and `key` is the former engine's key
+        for that hash.
 
         Call this before anything is published here.
         """
@@ -513,9 +516,9 @@ class RabbitEngine:
         self._manager.end(name, f"queue {name!r} was deleted")
         self.backlog.emptied(name)
         for entry in self._broker.state.queues[name].entries():
-            # These messages were about to be published to the deleted queue, as dead letters of
-            # another queue. Don't ack their original batches, so that RabbitMQ redelivers them from
-            # that other queue.
+            # The deleted queue's entries in memory are dead letters from other queues, which were
+            # about to be published to it. Don't ack the batches that they came from, so that
+            # RabbitMQ redelivers those batches from their original queues.
             self._store.disown(entry.batch.seq)
 
     async def delete_queue(
@@ -561,7 +564,7 @@ class RabbitEngine:
         return [queue.spec.name for queue in self._topology.queues()]
 
     def queue_state(self, name: str) -> QueueState | None:
-        """Return this server's consumers of a queue, and why its messages are waiting here."""
+        """Return a queue's state at this server: its consumers, and why any messages wait."""
         if name not in self._broker.state.queues:
             return None
         info = self.queue(name)
@@ -620,8 +623,8 @@ class RabbitEngine:
         return self._uploads.publish(publish)
 
     def _on_published(self, header: Header) -> None:
-        # The batch must later be dropped from the deduplication index. Wake `Dispatch`, so that it
-        # sets the timer for that.
+        # The batch is now in the deduplication index, and must be removed from there when its entry
+        # expires. Wake `Dispatch`, so that it sets a timer for that.
         self._dispatch.wake()
         self._store.emit("published", header.batch_id, header.count)
 
@@ -724,7 +727,11 @@ class RabbitEngine:
         self._broker.check_route(header, size)
 
     async def read(self, owner: object, tag: int, chunk: int) -> Sealed:
-        """Return a chunk of the large payload whose manifest is the unacked delivery `tag`."""
+        """Return one chunk of a large payload.
+
+        `tag` identifies the unacked delivery of the payload's manifest, the message that describes
+        the payload.
+        """
         return await self._payloads.read(owner, tag, chunk)
 
     async def requeue(self, batch_id: bytes, *, client: str) -> bool:
@@ -822,24 +829,24 @@ class RabbitEngine:
 
     def on_event(self, callback: Event, *, published: bool = True) -> None:
         """Call `callback` for each event of a batch, see `Engine.on_event`."""
-        # Publishes are reported even if the caller doesn't need them. That costs little compared
-        # with RabbitMQ's work.
+        # `published=False` says that the caller needs no events for publishes. Report them anyway,
+        # because that costs little compared with RabbitMQ's work.
         del published
         self._store.events.append(callback)
 
     def tell_servers(self, group: str) -> None:
         """Tell the other servers that a key record or a CRL has changed.
 
-        `group` is the name of a group of clients whose key record has changed, or another notice of
-        the `KeyDirectory`. See `Engine.tell_servers`.
+        `group` is a text from the `KeyDirectory` that says what has changed, such as the name of a
+        group of clients whose key record is new. See `Engine.tell_servers`.
         """
         self._notices.send(GROUP + group)
 
     def on_group_change(self, callback: Callable[[str], None]) -> None:
         """Call `callback` with each text that a server passes to `tell_servers`.
 
-        The callback gets "" if such texts may have been lost, so that any key record may have
-        changed.
+        If this server may have missed some of those texts, the callback gets "". It must then
+        assume that any key record may have changed.
         """
         self._on_group_change.append(callback)
 

@@ -40,13 +40,16 @@ confirm."""
 
 
 class DeletionOutcome(StrEnum):
-    """What has happened to the batches that RabbitMQ confirmed during a queue's deletion."""
+    """How a queue's deletion has ended.
+
+    That decides whether the batches that RabbitMQ confirmed during the deletion are stored.
+    """
 
     KEPT = "kept"
     """The queue was not deleted, so it holds all batches that RabbitMQ confirmed meanwhile."""
     DELETED = "deleted"
-    """The queue was deleted, and none of the batches that RabbitMQ confirmed meanwhile had reached
-    it.
+    """The queue was deleted while it was empty. Any batch that RabbitMQ confirmed during the
+    deletion was not stored in it.
     """
     UNKNOWN = "unknown"
 
@@ -67,14 +70,16 @@ class DeletionFence:
         self._notices = notices
         self._running: dict[str, FencedDeletion] = {}
         self._ended: dict[str, tuple[float, DeletionOutcome]] = {}
-        """For each queue, the end time and outcome of the last deletion that may have removed it.
-        The oldest comes first."""
+        """For each queue, the end time and outcome of its last deletion, ignoring deletions that
+        kept the queue. The entries are in order of time, oldest first.
+        """
 
     @asynccontextmanager
     async def around(self, name: str) -> AsyncIterator[FencedDeletion]:
         """Make all servers refuse batches for a queue during the block.
 
-        The caller must keep the `outcome` of the yielded deletion up to date.
+        The caller deletes the queue in the block, and records the result in the `outcome` of the
+        yielded object. All servers are told that outcome when the block ends, even if it raises.
         """
         deletion = self._begin(name)
         try:
@@ -129,9 +134,9 @@ class DeletionFence:
 
         Wait for any deletions of `queues` to end, and raise `Unavailable` if the batch may be lost.
 
-        `since` is when the batch was published, by `time.monotonic`. `needs_all` says that the
-        sender named the queues, so each must have the batch. A batch sent through an exchange needs
-        only one of them.
+        `since` is when the batch was published, by `time.monotonic`. `needs_all` is True if the
+        sender addressed the queues directly, so that each of them must have the batch. For a batch
+        that was sent through an exchange, one queue is enough.
         """
         deleted = []
         for name in queues if self._running or self._ended else ():

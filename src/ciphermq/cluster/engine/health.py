@@ -16,7 +16,8 @@ from ciphermq.errors import ClusterError, Refused
 
 _CHECK_INTERVAL: Final = 0.5
 _CATALOG: Final = "catalog"
-"""The subject of the roll call in which a server asks all servers whether they can use PostgreSQL.
+"""The subject of the `RollCall` question with which a server asks all servers whether they can use
+PostgreSQL.
 """
 _ALARM_PROBE: Final = "alarm probe"
 """A notice that all servers ignore. It is published only to find out whether RabbitMQ has an alarm.
@@ -57,9 +58,10 @@ class ServerHealth:
             outage = self._find_outage()
             if outage is not None and self.outage is None:
                 # Reporting an outage disconnects the clients, which cancels their consumers in
-                # RabbitMQ. If a channel is lost after that, the server republishes its unacked
-                # batches, although RabbitMQ has already requeued them. To avoid these duplicates,
-                # first abort the connections that carry deliveries.
+                # RabbitMQ. If a channel with cancelled consumers is then lost, the server publishes
+                # its unacked batches again, in case RabbitMQ never redelivers them. If RabbitMQ has
+                # requeued them after all, they are duplicates. To avoid that, abort the connections
+                # that carry deliveries before reporting the outage.
                 for connection in self._pool.in_use():
                     connection.leave()
                 await asyncio.sleep(_CHECK_INTERVAL)

@@ -81,12 +81,13 @@ class ClientIngress:
         self._running: dict[_Key, tuple[bytes, asyncio.Task[Published]]] = {}
         """The publishes in flight, in the order of their arrival."""
         self._refused: dict[_Key, dict[str, str]] = {}
-        """For each batch in flight, the queues that have refused it or an earlier batch of the same
-        client, with their reasons."""
+        """For each batch in flight, the queues that it must not be published to, each with the
+        reason. These queues have refused the batch itself, or an earlier batch of the same client.
+        """
         self._sends = 0
         self._last_confirmed: dict[tuple[str, ...], tuple[int, str]] = {}
-        """For each route in `_last`, the number of the latest publish that RabbitMQ has confirmed,
-        and that batch's id.
+        """For each route (a client and the queues that it publishes to), the latest publish that
+        RabbitMQ has confirmed: that publish's sequence number, and the id of its batch.
         """
         self._last: dict[tuple[str, ...], str] = {}
         """The id of the last batch that was published on each route. A route here is a tuple of the
@@ -101,7 +102,11 @@ class ClientIngress:
         return len(self._running)
 
     def deduplicate_with(self, key: bytes) -> None:
-        """Hash batches with the former engine's `key`, to recognise duplicates of its batches."""
+        """Use `key` for the keyed hash by which duplicate batches are recognised.
+
+        When the queues are moved here from another engine, its deduplication index comes with them.
+        The hashes in that index match only if we use that engine's key.
+        """
         self._fingerprint = Fingerprints(key).of
 
     async def stop(self) -> None:
@@ -132,8 +137,9 @@ class ClientIngress:
         def done(_: object) -> None:
             queues = self._refused.get(key)
             if queues and not task.cancelled() and isinstance(task.exception(), _RETRYABLE):
-                # `_send` has already refused the client's later batches. Do it again, because more
-                # batches may have arrived before the client's session learnt of the refusal.
+                # A queue has refused this batch, so the client's later batches must not overtake
+                # it. `_send` has already marked those batches as refused. Do that again, because
+                # more of them may have arrived before the client's session learnt of the refusal.
                 self._refuse_later_batches(key, queues)
             self._refused.pop(key, None)
             del self._running[key]
@@ -195,7 +201,8 @@ class ClientIngress:
             (publish.client, header.batch_id), dict.fromkeys(names, str(error))
         )
         await self._repair.route(header.exchange, names)
-        self._broker.targets(header)  # raises if another server has deleted or unbound its queues
+        # This raises the proper error if another server has deleted or unbound the batch's queues.
+        self._broker.targets(header)
         raise Unavailable(f"{error}; that is repaired now, so send the batch again") from error
 
     async def _send(
@@ -249,10 +256,10 @@ class ClientIngress:
         except Refused as error:
             if isinstance(error, _RETRYABLE):
                 self._refuse_later_batches(key, dict.fromkeys(names, str(error)))
-            # Each batch carries the id of the previous batch on its route, so that readers can
-            # restore the order. The client will resend this refused batch, and perhaps some earlier
-            # ones first. So the next batch must point to the last confirmed batch, and not to this
-            # refused one.
+            # Each batch carries the id of the client's previous batch to the same queues, so that
+            # readers can restore the order. This batch was refused, so the client will resend it,
+            # perhaps after some earlier ones. The next batch must therefore name the last confirmed
+            # batch as its predecessor, and not this one.
             if route in self._last:
                 earlier, confirmed = self._last_confirmed.get(route, (0, ""))
                 self._last[route] = confirmed if earlier < number else ""
@@ -261,7 +268,7 @@ class ClientIngress:
             self._last_confirmed[route] = number, batch
 
     def _refuse_later_batches(self, key: _Key, queues: dict[str, str]) -> None:
-        """Refuse the client's batches for `queues` that arrived after the refused batch `key`.
+        """After the batch `key` was refused, refuse its client's later batches to `queues` too.
 
         Otherwise they could overtake that batch before the client has resent it.
         """

@@ -1,8 +1,9 @@
 """Tells every server that RabbitMQ has lost a queue, so that senders learn of it.
 
-Each loss gets a random id. A server includes the last loss's id in the store id that it reports to
-its clients, and makes them reconnect when it changes. Each Outbox's relay then resends all messages
-that have no receipt, as it does when a single broker has lost its data.
+Each loss gets a random id. A server reports a *store id* to its clients, by which they notice that
+a broker has lost its data. The server includes the last loss's id in that store id, and makes its
+clients reconnect when the id changes. Each Outbox's relay then resends all messages that have no
+receipt, as it does when a single broker has lost its data.
 
 Servers poll PostgreSQL for losses instead of notifying each other through RabbitMQ, for two
 reasons. A notice would not get through during a RabbitMQ alarm. And with polling, several queues
@@ -61,7 +62,7 @@ class QueueLosses:
                 callback(last)
 
     async def watch(self) -> None:
-        """Regularly store this server's lost queues and check for others', until cancelled."""
+        """Regularly exchange news of lost queues through PostgreSQL, until cancelled."""
         while True:
             await asyncio.sleep(_POLL_INTERVAL)
             await self.record()

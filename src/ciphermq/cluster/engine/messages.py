@@ -48,7 +48,8 @@ _ROUTES: Final = frozenset({"CC", "BCC"})
 class BatchState(msgspec.Struct, frozen=True, omit_defaults=True):
     """A batch's metadata and delivery state, which travel in a header of its AMQP message.
 
-    The header spares a server from parsing the batch. Each set of messages is an encoded bitmap.
+    With this header, a server needn't parse the batch itself. A field that names some of the
+    batch's messages is an encoded bitmap, with one bit for each message.
     """
 
     id: Annotated[str, msgspec.Meta(pattern="^[0-9a-f]{32}$")]
@@ -62,19 +63,19 @@ class BatchState(msgspec.Struct, frozen=True, omit_defaults=True):
     placed_ms: int = 0
     """When the batch entered its queue, or 0 if that was when it was published."""
     tries: dict[int, bytes] = {}
-    """Maps a number of failed delivery attempts to the bitmap of the messages that have had that
-    many.
+    """The messages' counts of failed delivery attempts. Each key is a count, and its value is the
+    bitmap of the messages that have that count.
     """
     losses: dict[int, bytes] = {}
-    """Maps a number of consumer crashes to the bitmap of the messages that were unacked during that
-    many crashes.
+    """How often each message was unacked when its consumer crashed. Each key is a number of
+    crashes, and its value is the bitmap of the messages that have that number.
     """
     dead: DeadInfo | None = None
     due_ms: int = 0
     """When the batch's messages may be delivered, or 0 for at once."""
     backs_off: bool = False
-    """Whether `due_ms` is the end of a delay before a retry, rather than of a delay that the sender
-    chose.
+    """Whether `due_ms` is the end of a back-off before a retry. If not, any delay is one that the
+    sender asked for.
     """
 
 
@@ -191,9 +192,9 @@ def properties(
 
     - `message_id` must be unique among the unconfirmed messages.
     - `expires_in_ms` is when RabbitMQ should expire the message, or None for never.
-    - `copies` are further queues that get the message.
-    - `moved` marks a batch that may have been delivered before, by another engine or as the
-      original of this copy.
+    - `copies` names further queues that get the message, through RabbitMQ's CC header.
+    - `moved` says that a client may have received the batch before. That is possible if the batch
+      was moved here from another engine, or if a server is publishing it again.
     - `after` is the id of the sender's previous batch to the same queues.
     - `to` are the queues to which a delayed batch goes when it is due.
     """
@@ -236,10 +237,11 @@ def bound_for(found: Basic.Properties) -> list[str]:
 
 
 def foreign_properties(found: Basic.Properties, message_id: str) -> Basic.Properties:
-    """Return the AMQP properties with which to republish a message from another program.
+    """Return the AMQP properties for republishing a message that is not a CipherMQ batch.
 
-    Properties that would make RabbitMQ reroute, expire or refuse it are left out. So are headers
-    that can be read but not written: text that isn't UTF-8, or a double that fits no float.
+    Properties that would make RabbitMQ reroute, expire or refuse the message are left out. So are
+    headers that the AMQP library can decode but can't encode again: text that isn't UTF-8, and
+    numbers that don't fit a 32-bit float.
     """
     headers = {
         name: value

@@ -1,4 +1,7 @@
-"""Reports RabbitMQ's harmful policies and backlog in the log, the metrics and the web page."""
+"""Reports the cluster's problems in the log, the metrics and the web page.
+
+These include RabbitMQ policies that could harm messages, and the backlog in RabbitMQ's queues.
+"""
 
 from __future__ import annotations
 

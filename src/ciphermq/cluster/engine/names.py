@@ -16,9 +16,9 @@ BUILT_IN: Final = frozenset({"amq.direct", "amq.fanout", "amq.topic"})
 RabbitMQ never deletes them.
 """
 
-# RabbitMQ itself accepts any UTF-8 in a name, but the AMQP library accepts only these characters.
-# If a server of an earlier release found another name in the catalog, it would stop counting all
-# queues.
+# RabbitMQ itself accepts any UTF-8 in a name, but the AMQP library accepts only these characters. A
+# name with any other character must not get into the catalog, because a server of an earlier
+# release would then stop updating the message counts of all queues.
 _FORBIDDEN: Final = re.compile(r"[^A-Za-z0-9 _.:@#,/+-]")
 _MAX_EXCHANGE_NAME: Final = 127
 _MAX_HASHES: Final = 4
@@ -67,14 +67,15 @@ def check_pattern(binding: Binding, exchange: ExchangeSpec) -> None:
 def is_costly(exchange: ExchangeSpec | None, key: str) -> bool:
     """Return whether `key` has so many words that a topic exchange could be slow to route it.
 
-    The server then works out the queues itself, and names them in the message.
+    For such a routing key, the server matches the bindings itself, and lists the resulting queues
+    in the AMQP message.
     """
     is_topic = exchange is not None and exchange.type is ExchangeType.TOPIC
     return is_topic and key.count(".") >= _MAX_WORDS
 
 
 def check_listed(queues: Sequence[str]) -> None:
-    """Raise `ResourceLimit` if a message's header can't hold the names of its queues."""
+    """Raise `ResourceLimit` if the names of a batch's queues don't fit into an AMQP header."""
     size = sum(map(len, queues)) + _LIST_OVERHEAD * len(queues)
     if size > _MAX_LISTED:
         raise ResourceLimit(

@@ -290,8 +290,8 @@ class NodeConnection(Connection):
                 del channel.message_id_delivery_tag[message_id]
 
         confirmed.add_done_callback(forget)
-        # If the socket is closing, write nothing. The channel then closes too, and fails
-        # `confirmed`.
+        # If the socket is closing, write nothing. The channel will close too, which sets an error
+        # on the future `confirmed`.
         if not self._streams[1].is_closing():
             self._streams[1].writelines(frames)
         return confirmed
@@ -299,7 +299,8 @@ class NodeConnection(Connection):
 
 def _body_frames(channel: Channel, body: Sealed) -> Iterator[Sealed]:
     most = channel.max_content_size
-    if most <= 0:  # RabbitMQ has no limit
+    # RabbitMQ has set no limit on the size of a frame
+    if most <= 0:
         most = max(1, len(body))
     for at in range(0, len(body), most):
         part = memoryview(body)[at : at + most]

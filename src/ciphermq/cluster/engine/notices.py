@@ -110,9 +110,10 @@ class ServerNotices:
             channel = await self._listen_again()
             self._on_notice(EVERYTHING)
             if was_removed:
-                # The exchange or our queue was deleted, and we have recreated it. Another server
-                # may simply bind to the new exchange, and never notice that it has missed notices.
-                # So tell all servers to reload the catalog, once they have had time to bind.
+                # The exchange for notices, or this server's queue for them, was deleted, and we
+                # have recreated it. Another server may then just bind its queue to the new
+                # exchange, without realising that it has missed notices. So tell all servers to
+                # reload the catalog, once they have had time to bind.
                 self._start(self._send(EVERYTHING, after=2 * _CHECK_INTERVAL))
 
     async def _watch(self, channel: Channel) -> bool:

@@ -123,7 +123,11 @@ class ArrivalOrder(Generic[T]):
     """Reorders the batches from one channel, so that each follows its sender's previous batch."""
 
     def __init__(self, before: Mapping[str, str] = _NOTHING) -> None:
-        """Start a reordering. `before` maps recently delivered batches' ids to their senders."""
+        """Start reordering the batches of a new channel.
+
+        `before` maps the id of each recently delivered batch to its sender. These batches count as
+        having arrived.
+        """
         self.known = dict(before)
         """The sender of each batch that has been released for delivery, by batch id."""
         self._senders = set(before.values())
@@ -148,7 +152,7 @@ class ArrivalOrder(Generic[T]):
 
     @property
     def since(self) -> float:
-        """The time at which the longest wait of any held-back batch began.
+        """The earliest time since which a held-back batch has been waiting for its predecessor.
 
         A batch's wait starts again whenever an older batch of the same sender arrives, because
         RabbitMQ may have queued hundreds of older batches behind the held one.
@@ -160,9 +164,10 @@ class ArrivalOrder(Generic[T]):
     def add(
         self, batch: T, batch_id: str, *, sender: str, after: str, now: float, published_ms: int = 0
     ) -> list[T]:
-        """Register an arrived batch, and return the batches that may now be delivered, in order.
+        """Add a batch that has arrived, and return the batches that may now go to the client.
 
-        `after` is the id of the sender's previous batch, or "" if it is unknown.
+        The returned batches are in order. `after` is the id of the sender's previous batch, or ""
+        if it is unknown.
         """
         this = _Held(batch, batch_id, now, sender, published_ms)
         if any(each.sender == sender and each.published_ms > published_ms for each in self._all()):

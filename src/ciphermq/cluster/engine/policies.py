@@ -6,9 +6,9 @@ management API, and reports every key that is not known to be harmless.
 
 The policies' patterns are never evaluated here. They are PCRE, and Python's `re` has no limit on
 backtracking, so a client could stall the server with a queue's name. Instead, RabbitMQ reports
-where each policy is in force. A policy that is in force nowhere is reported too, because clients
-choose names and the servers declare their own queues on demand. It is left out only if a policy of
-higher priority always overrides it.
+where each policy is in force. A policy that matches no queue or exchange yet is reported too,
+because a client or a server may declare a matching one at any time. Such a policy is left out only
+if a policy of higher priority always overrides it.
 """
 
 from __future__ import annotations
@@ -179,8 +179,8 @@ async def read_hazards(
 ) -> list[PolicyHazard]:
     """Return the harmful keys of the virtual host's policies. Raises `ClusterError`.
 
-    `before` is the previous result. If RabbitMQ can't list its queues and exchanges now, `before`
-    supplies the names of those that each key affects.
+    Each result also names the queues and exchanges that the key affects. If RabbitMQ can't list
+    those now, the names are taken from `before`, the result of the previous call.
     """
     found = [
         *find_hazards("policy", await api.read("policies", RabbitPolicy)),
@@ -195,8 +195,8 @@ async def read_hazards(
     except ClusterError:  # a slow or failed listing must not hide the hazards already found
         known = {each.identity: each.in_force for each in before}
         return [each._replace(in_force=known.get(each.identity, ())) for each in found]
-    # Leave out RabbitMQ's built-in exchanges, because a policy can't affect the ones that the
-    # servers use.
+    # Leave out RabbitMQ's built-in exchanges. The servers use some of them, but policies have no
+    # effect on those.
     exchanges = [each for each in exchanges if each.name and not each.name.startswith("amq.")]
     return [_with_expired(locate(each, queues, exchanges), before, queues) for each in found]
 
@@ -206,8 +206,9 @@ def _with_expired(
 ) -> PolicyHazard:
     """Keep reporting an ``expires`` policy as affecting the queues that it has just deleted.
 
-    Otherwise its alert would end at the very moment when messages are lost. Such a queue is either
-    missing, or was just declared again and shows no policy until RabbitMQ has statistics for it.
+    A deleted queue no longer shows the policy: it is either missing from `queues`, or was just
+    declared again and has no statistics yet. So take its name from the previous result, `before`.
+    Otherwise the alert about the policy would end at the very moment when messages are lost.
     """
     if hazard.key != "expires" or hazard.in_force:
         return hazard

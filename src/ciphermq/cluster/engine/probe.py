@@ -27,8 +27,8 @@ _TIMEOUT: Final = 20.0
 """Seconds that a queue has to report its counts. This is long enough for it to elect a leader."""
 _POLL_INTERVAL: Final = 0.05
 _PREFETCH: Final = 2000
-"""The prefetch of the probe's consumer. The probe consumes from an empty queue for only
-milliseconds, and this is enough for all batches that can arrive in that time.
+"""The prefetch of the probe's consumer, in batches. The probe consumes from an empty queue for only
+a few milliseconds. The prefetch is large enough for all batches that can arrive in that time.
 """
 
 
@@ -108,10 +108,11 @@ class QueueProbe:
     async def leave(self) -> None:
         """Cancel the probe's consumer.
 
-        If the channel were only closed, RabbitMQ would keep counting the probe for a moment.
+        Just closing the channel is not enough, because RabbitMQ would then count the probe as a
+        consumer for a moment longer.
         """
-        # Don't cancel the consumer if it holds messages. If its node then crashed, RabbitMQ would
-        # not requeue a cancelled consumer's messages.
+        # Don't cancel the consumer if it holds unacked messages. If its RabbitMQ node crashed after
+        # the cancellation, RabbitMQ would not requeue those messages.
         if self._consumer is not None and not self.received and not self._ended.is_set():
             with suppress(*FAILURES):
                 async with asyncio.timeout(_TIMEOUT):

@@ -38,8 +38,9 @@ _ELECTION_RETRY_DELAY: Final = 0.1
 _ALARM_RETRY_DELAY: Final = 0.1
 _MAX_CONFIRMED_ROUTES: Final = 10_000
 _MAX_FAILURES: Final = 3
-"""How many times a message is published if RabbitMQ keeps closing the channel with
-PRECONDITION_FAILED. All senders share the channel, so the cause may be this message or another.
+"""How many times a message is published before we give up, if RabbitMQ closes the channel with
+PRECONDITION_FAILED each time. One failure proves nothing, because all senders share the channel,
+and another message may have been the cause.
 """
 _NO_EXCHANGE: Final = "NOT_FOUND - no exchange '{}'"
 
@@ -47,7 +48,10 @@ _log = get_logger("engine")
 
 
 class _Unconfirmed:
-    """The number of unconfirmed messages for an exchange and key, and the last answer's time."""
+    """How many messages with one exchange and routing key are unconfirmed, and since when.
+
+    `since` is reset whenever RabbitMQ answers one of these messages.
+    """
 
     __slots__ = ("messages", "since")
 
@@ -188,10 +192,11 @@ class ConfirmedPublisher:
                 # RabbitMQ has refused the message. If it was routed to several queues, some of them
                 # may have stored it all the same.
                 outcome.maybe_stored = earlier or queues > 1
-                # RabbitMQ refuses a message if a queue is full, or if a queue has no leader yet. We
-                # assume a full queue if this channel has published on the route before, or if the
-                # refusals outlast an election. Otherwise, and whenever no queue can be full, we
-                # retry.
+                # RabbitMQ gives no reason for a refusal: the queue may be full, or may have no
+                # leader yet. We assume that it is full if RabbitMQ has confirmed an earlier message
+                # with this exchange and routing key on this channel, or if the refusals last longer
+                # than a leader election. Otherwise we retry. We also retry if none of the queues
+                # has a limit.
                 now = asyncio.get_running_loop().time()
                 leaderless_until = leaderless_until or now + _ELECTION_TIMEOUT
                 if limited is not False and (
@@ -240,7 +245,10 @@ class ConfirmedPublisher:
             self._watch = asyncio.get_running_loop().call_later(_POLL_INTERVAL, self._check_node)
 
     def _check_node(self) -> None:
-        """Fail over to another node if messages on any route have gone unconfirmed for too long."""
+        """Fail over to another node if RabbitMQ has left messages unconfirmed for too long.
+
+        The time is measured separately for each pair of exchange and routing key.
+        """
         self._watch = None
         now = asyncio.get_running_loop().time()
         if now - self._failed_over_at > _FAILOVER_RESET:
@@ -257,9 +265,10 @@ class ConfirmedPublisher:
         self._watch_node()
 
     def _raise_if_cause(self, reason: str, exchange: str) -> None:
-        """Raise a refusal if RabbitMQ's `reason` for closing the channel applies to this message.
+        """Raise an error if the `reason` why RabbitMQ closed the channel applies to our message.
 
-        If the reason is a size limit, only record the limit for `_check_size`.
+        If the reason is that some message was too large, only record RabbitMQ's limit.
+        `_check_size` then compares our message with that limit.
         """
         # Match only the beginning of RabbitMQ's text. The rest contains names that clients have
         # chosen, which could imitate any words.

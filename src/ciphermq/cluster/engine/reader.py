@@ -46,8 +46,9 @@ _REQUEUE_GROUP: Final = 16
 """How many messages are requeued at once. RabbitMQ doesn't keep the order if more than 32 are
 requeued together."""
 _MAX_REFETCHED: Final = 2 * _MAX_PREFETCH
-"""The most messages that `take_requeued` fetches. The limit is twice a reader's usual maximum
-prefetch, so any further messages probably come from other consumers.
+"""The most requeued messages that `take_requeued` fetches back from RabbitMQ. This is twice what a
+reader normally prefetches, so any further messages were probably requeued by other consumers, and
+not by this reader.
 """
 _IDLE_TIMEOUT: Final = 20.0
 """Seconds without a delivery after which a reader checks whether its RabbitMQ node still delivers.
@@ -154,9 +155,9 @@ class QueueReader:
         """
         self._acked = AckedBatches(2 * _MAX_PREFETCH)
         self._before: dict[str, str] = {}
-        """The batches that the client most recently got before the last channel was lost, as a map
-        from batch id to sender. When we restore the order of batches on the next channel, these
-        batches count as having arrived already.
+        """The last batches that the client got on the channel that was lost, as a map from batch id
+        to sender. On the next channel, each batch is held back until its sender's previous batch
+        has arrived. The batches in this map count as having arrived.
         """
         self._acks: set[int] = set()
         self._taken = self._taken_before = self._latest = 0
@@ -174,28 +175,30 @@ class QueueReader:
         now.
         """
         self._ignores_deliveries = False
-        """Whether we ignore this channel's deliveries, because the node's replica of the queue may
-        be damaged. This is set if a node that had failed to deliver waiting messages then sends a
-        redelivery.
+        """Whether we ignore all deliveries on this channel, because the RabbitMQ node's replica of
+        the queue may be damaged. We assume such damage if the node first fails to deliver waiting
+        messages, and then sends a message that is flagged as redelivered.
         """
         self.closed = False
         self.order: ArrivalOrder[tuple[DeliveredMessage, BatchState]] | None = None
-        """Holds back batches that arrive before their predecessors, or None while reordering is not
-        needed."""
+        """The object that holds back a batch until its sender's previous batch has arrived. It is
+        None while the batches need no reordering.
+        """
         self.timed_out = False
         """Whether RabbitMQ's `consumer_timeout` is why the last channel was lost."""
         self.parked = 0
-        """The number of redeliveries that are held back because another reader's client still works
-        on their batches after a `consumer_timeout`.
+        """The number of redelivered batches that this reader holds back from its client. RabbitMQ
+        redelivered them after its `consumer_timeout`, but the client that first got them is still
+        working on them.
         """
         self.unreadable = 0
         """The number of 1.x messages that stay unacknowledged because the extension for 1.x is not
         installed.
         """
         self.checking: asyncio.Event | None = None
-        """An event that is set when the other servers have said whether they still work on the
-        batches that were just redelivered here. It is None unless deliveries are being held back
-        for that answer.
+        """Set to an event while this reader holds back its deliveries, and None otherwise. After a
+        redelivery, the reader may have to ask the other servers whether their clients are still
+        working on that batch. The event is set when they have answered.
         """
         self.requeuing = asyncio.Lock()
         """Held while the reader's batches are requeued, because two concurrent requeues would mix
@@ -279,9 +282,9 @@ class QueueReader:
         """Forget a lost channel's deliveries, and open a new channel if there are consumers."""
         if channel is not self._channel:
             return
-        # The lost channel's node may come back after minutes. RabbitMQ then believes that the old
-        # consumer is alive, and assigns some batches to it. So batches may arrive out of order on
-        # the next channel, and must be reordered.
+        # The RabbitMQ node of the lost channel may come back minutes later. RabbitMQ then believes
+        # that the channel's consumer is still alive, and assigns some batches to that consumer.
+        # Those batches reach our next channel late, so that channel's batches must be reordered.
         self._was_lost = self._has_consumed or self.order is not None
         if (
             self._consumers and not self.is_recovering()
@@ -292,9 +295,9 @@ class QueueReader:
         if self.order is not None:
             before |= self.order.known
             unread.update(self.order.held())
-        # When a node is lost, RabbitMQ requeues the unacked messages of its active consumers, but
-        # may never redeliver those of consumers that had been cancelled. So collect the unacked
-        # messages of our cancelled consumers.
+        # When a node is lost, RabbitMQ requeues the unacked messages of that node's active
+        # consumers. But it may never redeliver the unacked messages of consumers that had been
+        # cancelled. So collect those messages, for `on_forgotten` to publish again.
         forgotten = [
             message
             for _, message in sorted(self._unsettled.items())
@@ -328,11 +331,14 @@ class QueueReader:
         self._lost(channel)
 
     def is_recovering(self) -> bool:
-        """Return whether a channel was lost recently while no other client consumed the queue."""
+        """Return whether this reader has recently lost a channel, as the queue's only client.
+
+        During that time, RabbitMQ may still count the lost channel's consumers as alive.
+        """
         return asyncio.get_running_loop().time() < self._recovering_until
 
     async def has_former_consumer(self) -> bool:
-        """Return whether RabbitMQ still seems to count a consumer of this reader's lost channel."""
+        """Return whether RabbitMQ seems to believe that our lost channel's consumer is alive."""
         async with self._busy:
             if self._channel is None or not self.is_recovering():
                 return False
@@ -366,17 +372,21 @@ class QueueReader:
                 await asyncio.sleep(_RETRY_DELAY)
 
     def _wanted(self) -> int:
-        """Return the prefetch that the consumers could use, assuming one message in each batch."""
+        """Return how many batches to prefetch from RabbitMQ for the client's consumers.
+
+        The consumers' credit is counted in messages, and this assumes one message in each batch.
+        """
         if self._stopped or self.queue.spec.paused:
             return 0
         consumers, most = self.queue.consumers, _MAX_PREFETCH
         # A client may grant new credit before it acks its earlier messages, as a client with an
-        # Inbox does. So the prefetch must cover the batches that it holds as well as its credit.
+        # Inbox does. So the prefetch must cover both the client's unacked batches and its credit.
         credit = sum(max(each.most_credit, each.credit + len(each.held)) for each in consumers)
         waiting = len(self.queue.parked) + (0 if self.order is None else len(self.order))
         if consumers.only_foreign:
-            # All consumers are 1.x clients, for which a redelivery costs no credit. They can't take
-            # sealed batches, so count any prefetched sealed batches as undeliverable (`waiting`).
+            # All consumers are clients of CipherMQ 1.x, whose credit isn't used up by redeliveries.
+            # Such clients can't read this version's sealed batches. So add any prefetched sealed
+            # batches to `waiting`, which counts what can't be delivered now.
             credit = sum(consumer.credit + len(consumer.held) for consumer in consumers)
             waiting += self.queue.messages - self.queue.foreign_messages
             credit, most = 1 << credit.bit_length(), 4 * V1_WINDOW
@@ -391,11 +401,14 @@ class QueueReader:
         return max(_MAX_PREFETCH_BYTES // self._largest, _MIN_PREFETCH)
 
     def is_crowded(self) -> bool:
-        """Return whether batches that wait for a retry take half of the highest prefetch."""
+        """Return whether batches that await a retry take up half of the maximum prefetch."""
         return 2 * len(self.queue.parked) >= min(self._batches_that_fit(), _MAX_PREFETCH)
 
     def _prefetch_suffices(self, wanted: int) -> bool:
-        """Return whether the prefetch is high enough for `wanted`, or is off if `wanted` is 0."""
+        """Return whether RabbitMQ's prefetch needs no change, given that `wanted` is needed.
+
+        If `wanted` is 0, that is the case only if the reader has stopped consuming.
+        """
         if not wanted:
             return not self._consumers
         has_capacity = len(self._unacked) < self._prefetch
@@ -421,8 +434,8 @@ class QueueReader:
         more = max(wanted - self._prefetch, self._prefetch)
         # RabbitMQ applies this prefetch only to consumers that start afterwards.
         await channel.basic_qos(prefetch_count=more)
-        # Record the consumer before starting it. Even if the call below fails, a queue that has no
-        # leader now may start the consumer later.
+        # Note that the channel has a consumer before we ask RabbitMQ to start one. If the queue has
+        # no leader, the call below may fail and RabbitMQ may still start the consumer later.
         self._has_consumed = True
         started = await channel.basic_consume(self.name, self._deliver, arguments=dict(_NO_TIMEOUT))
         self._consumers.append(str(started.consumer_tag))
@@ -449,10 +462,10 @@ class QueueReader:
         if self.closed:  # RabbitMQ redelivers a closed reader's messages
             return
         if message.channel is self._channel and message.delivery_tag is not None:
-            # A node's replica of the queue can be damaged by a full disk. It may then deliver old
-            # batches under the numbers of new ones, and acking those would remove the new batches
-            # from the queue. The sign is a redelivery from a node that had failed to deliver
-            # waiting messages. Ignore all deliveries on the channel from then on.
+            # A full disk can damage a node's replica of the queue. The node may then deliver old
+            # batches in place of new ones, and acking them would remove the new batches from the
+            # queue. We suspect this if a node that had failed to deliver waiting messages sends a
+            # redelivery. From then on, ignore all deliveries on the channel.
             self._ignores_deliveries |= self._overdue and bool(message.redelivered)
             if self._ignores_deliveries:
                 return
@@ -498,12 +511,12 @@ class QueueReader:
         return self._taken > before
 
     async def take_requeued(self) -> None:
-        """Fetch the messages that were requeued earlier, before we requeue any more.
+        """Fetch any messages that were requeued earlier. Call this before requeuing more.
 
-        RabbitMQ puts a newly requeued message behind those that were requeued earlier, even if it
-        is older. To keep the order, we fetch the earlier ones and requeue all of them together. The
-        earlier ones come from a previous requeue, or were in transit to a consumer when it was
-        cancelled.
+        RabbitMQ puts a newly requeued message behind all messages that were requeued before it,
+        even behind younger ones. To keep the original order, we fetch those messages back, so that
+        all can be requeued together. They were either requeued by us, or were in transit to a
+        consumer when that consumer was cancelled.
         """
         channel, size = self._channel, 0
         if channel is None:
@@ -684,8 +697,9 @@ class QueueReader:
     def is_used(self) -> bool:
         """Whether the client has a consumer that has ever been given credit.
 
-        A receiver whose handlers can't run has a consumer without credit. Such a consumer doesn't
-        count, so that the prefetched messages are requeued for other receivers.
+        A receiver whose handlers can't run starts a consumer, but gives it no credit. Such a
+        consumer doesn't count as a use of the reader, so the reader requeues its prefetched
+        messages for other receivers.
         """
         return any(each.most_credit for each in self.queue.consumers)
 
@@ -734,9 +748,9 @@ class QueueReader:
 
 
 def _refusal(channel: Channel) -> ChannelClosed | None:
-    """Return the error with which RabbitMQ closed only this channel, or None.
+    """If RabbitMQ has closed this channel but not its connection, return RabbitMQ's error.
 
-    Such an error shows that the node is still up.
+    Otherwise return None. Such an error shows that the node is still up.
     """
     closing = channel.closing
     error = closing.exception() if closing.done() and not closing.cancelled() else None

@@ -37,9 +37,13 @@ refuses the declaration.
 _STALE_AFTER: Final = 600.0
 """Seconds after which a prefetched batch that no client has taken is returned to RabbitMQ."""
 _CROWDING_INTERVAL: Final = 0.5
-"""Seconds between two checks for readers whose prefetch fills with batches in a back-off."""
+"""Seconds between two checks whether batches that await a retry are using up a reader's prefetch.
+See `relieve_crowded`.
+"""
 _DELAY_RETRY: Final = 10.0
-"""Seconds to wait after the delay queues have refused such a batch."""
+"""Seconds that `relieve_crowded` pauses if RabbitMQ has refused to take a batch into the delay
+queues.
+"""
 
 
 class ReaderManager:
@@ -102,8 +106,9 @@ class ReaderManager:
             try:
                 await reader.open()
             except NotFound as error:
-                # If we have just declared the queue again, the reader's RabbitMQ node doesn't know
-                # of it yet.
+                # The queue is missing from RabbitMQ, so repair it and try again. If it is still
+                # missing after the repair, the reader's RabbitMQ node hasn't learnt of the new
+                # queue yet.
                 if repaired:
                     raise Unavailable(f"queue {name!r} can't be read yet; try again") from error
                 repaired = await self._repair.queue(name)
@@ -216,8 +221,10 @@ class ReaderManager:
     async def relieve_crowded(self) -> None:
         """Keep batches with a long back-off from using up a reader's prefetch.
 
-        Such a batch stays unacknowledged in RabbitMQ, so enough of them would hold up the whole
-        queue for hours. A few stay with the reader, where the queue's counts and a purge see them.
+        A batch that waits for a retry stays unacknowledged in RabbitMQ, so enough of them would
+        hold up the whole queue for hours. If a reader has many, they are moved to the delay queues.
+        As long as it has only a few, they stay with the reader, because there they still appear in
+        the queue's counts and can be purged.
         """
         while True:
             await asyncio.sleep(_CROWDING_INTERVAL)

@@ -74,9 +74,13 @@ class TopologyRepair:
         self._check_at = 0.0
         self._wake = asyncio.Event()
         self._failures: set[str] = set()
-        """The repairs that failed since the last full check. Each is logged once."""
+        """The descriptions of the repairs that have failed since the last periodic check of all
+        exchanges and bindings. This set ensures that each failure is logged only once.
+        """
         self._earlier_failures: set[str] = set()
-        """The repairs that failed before the last full check, and may not have been retried yet."""
+        """The repairs that failed before the last periodic check of all exchanges and bindings.
+        They still count as failed, because they may not have been retried yet.
+        """
         self.own: dict[str, QueueSpec] = {}
         """The internal queues, such as delay queues, that this server has declared. They are not in
         the catalog.

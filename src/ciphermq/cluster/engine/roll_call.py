@@ -25,8 +25,8 @@ from ciphermq.errors import Refused
 _QUESTION: Final = "question "
 _ANSWER: Final = "answer "
 _ANSWER_TIMEOUT: Final = 5.0
-"""Seconds that the servers have to answer a question. Some requests ask two questions in turn, and
-both must fit within a client's request timeout.
+"""Seconds that the servers have to answer a question. The time is short, because some requests of
+clients need two rounds of questions, and both must fit within the client's request timeout.
 """
 _RECOUNT_INTERVAL: Final = 0.25
 
@@ -98,10 +98,10 @@ class RollCall:
                     answer = await asyncio.wait_for(arrived.get(), _RECOUNT_INTERVAL)
                     answers[answer.server] = answer
                 if self.server in answers and arrived.empty():
-                    # Every server consumes the queue `EXPIRED`, and each answer says with how many
-                    # consumers. So all servers have answered if these numbers add up to RabbitMQ's
-                    # count. A count of 0 proves nothing, because RabbitMQ also reports 0 if the
-                    # queue's leader is slow.
+                    # Every server consumes the queue `EXPIRED`, and each answer says how many
+                    # consumers its server has there. So all servers have answered if these numbers
+                    # add up to RabbitMQ's count of that queue's consumers. A count of 0 proves
+                    # nothing, because RabbitMQ also reports 0 if the queue's leader is slow.
                     _, counted = await self._declarations.counts(EXPIRED)
                     complete = 0 < counted <= sum(each.consumers for each in answers.values())
         finally:

@@ -1,4 +1,7 @@
-"""Moves the messages that another program has published to a CipherMQ queue out of the way."""
+"""Moves messages that are not CipherMQ batches to a separate RabbitMQ queue.
+
+Another program can publish such a message directly to one of CipherMQ's queues in RabbitMQ.
+"""
 
 from __future__ import annotations
 

@@ -1,14 +1,15 @@
-"""Lets a new consumer take over from its predecessor at another server, as on one broker.
+"""Lets a new consumer take over from an older one at another server, as on a single broker.
 
-Without this module, a cluster would differ from one broker in two ways:
+Two things are needed to make a cluster behave like a single broker here:
 
 * A consumer must replace an older consumer with the same client and name. So each server announces
   its new consumers, and the other servers end matching consumers that began earlier.
 * A reader keeps its prefetched batches for a moment after its consumers have stopped. So a new
   consumer gets its credit only when all servers have requeued such batches.
 
-This is not a lock. A server that is cut off, or runs an earlier release, delays a new consumer by
-at most `_TIMEOUT`, and keeps its own consumers running.
+The takeover is best effort, and is not a lock. A server may be cut off from the others, or run an
+earlier release. It then keeps its own consumers running, and delays a new consumer by at most
+`_TIMEOUT`.
 """
 
 from __future__ import annotations
@@ -35,9 +36,9 @@ from ciphermq.server.engine.dispatch import Dispatch
 _NOTICE: Final = "consumer "
 _SUBJECT: Final = "takeover"
 _TIMEOUT: Final = 2.0
-"""Seconds that a new consumer waits for the other servers to requeue the batches that they
-prefetched for stopped consumers. After this long, they requeue those batches even without being
-asked.
+"""How many seconds a new consumer waits for the other servers to requeue batches. A server may
+still hold batches that it prefetched for a consumer that has stopped. A longer wait is pointless,
+because by then each server has requeued such batches of its own accord.
 """
 _SLOW_COUNT: Final = 0.2
 """If RabbitMQ takes longer than this many seconds to count a queue's consumers, the count may be
@@ -96,8 +97,8 @@ class ConsumerTakeover:
         """Wait until all servers have requeued the batches prefetched for stopped consumers."""
         # There is no need to wait if this reader is already receiving from the queue.
         if not (reader.consumers or reader.queue.messages):
-            # Ask in a separate task, so that the timeout doesn't interrupt a call to RabbitMQ on a
-            # channel that others use.
+            # Ask the other servers in a separate task, which goes on after the timeout. Cancelling
+            # it could interrupt a call to RabbitMQ on a channel that other tasks use too.
             await asyncio.wait([self._tasks.start(self._ask(reader.name))], timeout=_TIMEOUT)
 
     async def _ask(self, name: str) -> None:
@@ -123,8 +124,9 @@ class ConsumerTakeover:
         if reader is None or new.server == server:
             return
         for old in reader.queue.consumers:
-            # The announcement of a consumer can arrive late. By then, the same receiver may have
-            # reconnected to this server, and its newer consumer must not be ended.
+            # Another server's announcement of a consumer can arrive late. By then, the receiver may
+            # have left that server and reconnected to this one. Its consumer here is then the
+            # current one, and must not be ended.
             is_same_receiver = new.instance and new.instance == old.instance
             is_older = (reader.started_ms.get(old.number, 0), server) < (new.at_ms, new.server)
             if old.name == new.name and is_older and not is_same_receiver:

@@ -128,7 +128,7 @@ class ClusterTopology:
             self._follow_bindings(set(shared.bindings))
 
     def follows(self, notice: str) -> Callable[[], Awaitable[None]] | None:
-        """Return the function that reloads what a server's notice says has changed.
+        """Return a function that reloads the part of the topology that `notice` says has changed.
 
         Return None if the notice needs no reload, or if a reload is already scheduled.
         """
@@ -205,7 +205,9 @@ class ClusterTopology:
         if name not in self._broker.state.queues:
             await self.learn_queue(name)
         queue = self._broker.state.queue(name)
-        if name not in self._declared:  # the broker has created this dead-letter queue only locally
+        # The broker creates dead-letter queues in this server's memory only. If this is such a
+        # queue, add it to RabbitMQ and the catalog now.
+        if name not in self._declared:
             await self._add(queue.spec)
         return queue
 
@@ -217,8 +219,9 @@ class ClusterTopology:
             for name in {source, spec.name}:
                 await self.learn_queue(name)
         except Unavailable:
-            # Programs declare their queues at each start. If the queue is known and unchanged, let
-            # them go on without the database.
+            # PostgreSQL is unavailable. Programs declare their queues at each start, and should
+            # still be able to start. So accept the declaration if this server already knows the
+            # queue with the same settings.
             if spec.name in self._declared and _passes(self._broker.topology.check_queue, spec):
                 return self._broker.state.queue(spec.name)
             raise
@@ -256,9 +259,10 @@ class ClusterTopology:
         try:
             await self._declarations.queue(spec)
         except PreconditionFailed:
-            # The queue exists in RabbitMQ with other arguments. That is normally an error. But a
-            # queue whose settings were updated and which was then moved here from a journal may
-            # rightly differ, so accept the difference for any updated queue.
+            # The queue exists in RabbitMQ with other arguments. That is normally an error. But if a
+            # queue's settings were updated while it was in a server's journal, its arguments may
+            # differ legitimately after it has moved here. So accept the difference for any queue
+            # that has been updated, which is one with `spec.declared`.
             if spec.declared is None:
                 raise
         async with self._changing:
@@ -321,9 +325,10 @@ class ClusterTopology:
         exchanges: Iterable[ExchangeSpec],
         bindings: Iterable[Binding],
     ) -> None:
-        """Declare the queues, exchanges and bindings that move here, keeping their owners.
+        """Declare the queues, exchanges and bindings that are being moved here from a journal.
 
-        Raises `PreconditionFailed` if anything exists here with another owner or other settings.
+        The queues and exchanges keep their owners. Raises `PreconditionFailed` if anything exists
+        here with another owner or other settings.
         """
         slots = asyncio.Semaphore(_CONCURRENCY)
 
@@ -423,7 +428,10 @@ def _passes(check: Callable[[Spec], object], spec: Spec) -> bool:
 
 
 def _is_update(before: QueueSpec, spec: QueueSpec) -> bool:
-    """Return whether `spec` is an update of the queue `before`, not a new queue of its name."""
+    """Return whether `spec` is the queue `before` with updated settings.
+
+    The other possibility is a new queue with the same name, after the old one was deleted.
+    """
     if spec == before or (spec.declared is None and before.declared is not None):
         return False
     return as_declared(spec) == as_declared(before)
@@ -439,9 +447,10 @@ async def _all(works: Iterable[Awaitable[None]]) -> None:
 def check_adopted(
     spec: QueueSpec | ExchangeSpec, existing: QueueSpec | ExchangeSpec | None
 ) -> None:
-    """Raise `PreconditionFailed` if the cluster has a queue or exchange that conflicts.
+    """Raise `PreconditionFailed` if `spec` conflicts with a queue or exchange in the cluster.
 
-    `spec` is about to be moved to the cluster, and `existing` is what has its name there, or None.
+    `spec` is about to be moved to the cluster, and `existing` is the cluster's queue or exchange of
+    the same name, or None if there is none.
     """
     if existing is not None and existing != spec:
         what = "queue" if isinstance(spec, QueueSpec) else "exchange"

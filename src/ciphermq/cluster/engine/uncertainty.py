@@ -13,9 +13,10 @@ from ciphermq.errors import Refused
 
 @dataclass(slots=True)
 class Uncertainty:
-    """A context manager that sets `maybe_stored` on a `Refused` error raised in its block.
+    """A context manager that marks a `Refused` error as "the batch may have been stored".
 
-    It does so only if its own attribute `maybe_stored` is True when the error is raised.
+    The code in the block sets this object's `maybe_stored` whenever the batch may be in a queue. If
+    it is True when the block raises `Refused`, it is copied to the error.
     """
 
     maybe_stored: bool

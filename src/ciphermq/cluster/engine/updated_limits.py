@@ -1,8 +1,9 @@
 """Enforces a queue's updated limits in the servers, since RabbitMQ doesn't know them.
 
 A quorum queue's arguments can't be changed over AMQP, and replacing a queue would risk losing
-confirmed messages. So RabbitMQ keeps the limits of the original declaration. An update can only set
-limits up to those, and the servers enforce them.
+confirmed messages. So RabbitMQ keeps the limits of the original declaration. An update can lower a
+limit, but can't raise it above the declared value. The servers enforce the lowered limits
+themselves.
 """
 
 from __future__ import annotations
@@ -42,10 +43,10 @@ def updated_ttl_ms(queues: Sequence[Queue]) -> int | None:
     """Return the AMQP expiration for a new batch in these queues, or None if it needs none.
 
     RabbitMQ applies the TTL with which a queue was declared. So a batch needs its own expiration
-    only if one of its queues has been updated since.
+    only if the settings of one of its queues have been updated since the declaration.
 
-    A message has one expiration for all its queues, so the longest TTL is used. If a server reads
-    the message before that expiration, it applies the queue's own TTL.
+    A message has one expiration for all its queues, so the longest TTL is used. A queue's shorter
+    TTL still takes effect, because a server checks it when it reads the message.
     """
     if all(queue.spec.declared is None for queue in queues):
         return None

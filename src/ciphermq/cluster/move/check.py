@@ -100,10 +100,11 @@ async def _check_permissions(connection: ClusterConnection) -> None:
 async def _check_leftovers(
     options: ClusterOptions, database: DatabaseSection, contents: JournalContents
 ) -> None:
-    """Raise `PreconditionFailed` if queues left by an earlier move can't be reused as they are.
+    """Raise `PreconditionFailed` if queues that an earlier move left behind are in the way.
 
-    A move from RabbitMQ back to the journal leaves the emptied queues in RabbitMQ. Only an operator
-    can see whether they are really empty, so they are never deleted here.
+    A move from RabbitMQ back to the journal leaves the emptied queues in RabbitMQ. A new move to
+    the cluster reuses such a queue if it still matches the journal's queue. A queue that can't be
+    reused is not deleted here, because only an operator can see whether it is really empty.
     """
     here = {spec.name: spec for spec in contents.queues}
     problems = []
@@ -140,11 +141,11 @@ def _listed(problems: list[str]) -> str:
 async def check_alone(options: ClusterOptions, database: DatabaseSection) -> bool:
     """Check that no other server uses the cluster, and return whether it has queues to move.
 
-    The emptied queues that an earlier move has left in RabbitMQ count too, even if they seem empty.
-    Only reading a queue shows for certain that it is empty.
+    An earlier move to the journal may have left emptied queues in RabbitMQ. They count as queues to
+    move, because only reading a queue shows for certain that it is empty.
 
-    Raises `PreconditionFailed` if several servers use it, and `ClusterError` or `CatalogError` if
-    RabbitMQ or PostgreSQL doesn't let this server in.
+    Raises `PreconditionFailed` if several servers use the cluster, and `ClusterError` or
+    `CatalogError` if RabbitMQ or PostgreSQL doesn't let this server in.
     """
     async with _cluster(options, database) as cluster:
         await cluster.start()

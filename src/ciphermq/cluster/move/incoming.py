@@ -44,12 +44,16 @@ class IncomingQueues:
         self._clock = clock
         self._count = 0
         self._cannot_fill_up: set[str] = set()
-        """The queues that are known to have space for all the messages that move to them. Either
-        they have no limit, or they were empty and have the same limits as in the journal.
+        """The queues in RabbitMQ that are known to have space for all messages that will be moved
+        to them from the journal. Such a queue either has no limit, or was empty and has the same
+        limits as the journal's queue.
         """
 
     def remember(self, published: Iterable[DedupRecord]) -> None:
-        """Add the batches that the former engine has accepted to the deduplication index."""
+        """Add the batches that the journal's engine has accepted to our deduplication index.
+
+        A client that resends such a batch after the move then causes no duplicate.
+        """
         for record in published:
             self._published.replay(record, 0)
         self._published.recovered(self._clock.steady())

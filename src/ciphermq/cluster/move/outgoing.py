@@ -156,8 +156,9 @@ class ClusterQueues:
         """
         names = await self.leftovers()
         removed = list(names - (await self.batches(names)).keys())
-        # An expired or delayed batch waits in one of the servers' internal queues, and still needs
-        # the settings of its own queue. So remove nothing while there may be such batches.
+        # Expired and delayed batches wait in the servers' internal queues. Such a batch still needs
+        # the catalog's entry for the queue that it belongs to. So remove no queue from the catalog
+        # while the internal queues may hold batches.
         if removed and not await self._has_own_batches():
             await self._shared.forget(removed)
             await self.payloads.clean(now_ms(), 0)

@@ -52,10 +52,10 @@ class PayloadsToCluster:
         self._locks: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
 
     async def begin(self) -> None:
-        """Mark the journal's payloads as `MOVING` in PostgreSQL.
+        """In PostgreSQL, mark each large payload that the journal has as `MOVING`.
 
-        That makes the senders of unfinished payloads wait, and keeps the chunks of finished
-        payloads from being deleted.
+        If a sender is still uploading such a payload, the mark makes it wait. If the payload is
+        complete, the mark keeps its chunks from being deleted.
         """
         here = self._source.payloads()
         for each in await available(self._target.live()):
@@ -63,10 +63,11 @@ class PayloadsToCluster:
                 await self._complete(each.name)
         for name in here:
             if self._source.has_manifest(name):
-                # If a move to the journal was reversed halfway, the payload may still be in
-                # PostgreSQL, and RabbitMQ may still have copies of its message. Acking the last of
-                # those copies would delete the chunks, which the copies in the journal still need.
-                # So protect the chunks until the journal's copies have moved too.
+                # An earlier move from the cluster to the journal may have been reversed halfway.
+                # The payload may then still be in PostgreSQL, with manifests both in RabbitMQ and
+                # in the journal. Acking the last manifest in RabbitMQ would delete the chunks,
+                # although the journal's manifests still need them. So protect the chunks until
+                # those manifests have moved too.
                 await available(self._target.hold(name, self._clock()))
             await available(self._target.declare(name, self._clock(), PayloadState.MOVING))
 
@@ -162,9 +163,10 @@ class PayloadsToJournal:
     async def moving(
         self, queue: str, batches: Sequence[MovedBatch]
     ) -> AsyncIterator[Sequence[MovedBatch]]:
-        """Move the large payloads of any manifests in `batches`, around a block that stores them.
+        """Move the large payloads that belong to `batches`, while the caller stores the batches.
 
-        The payloads' chunks are copied to the journal before the block. After the block, PostgreSQL
+        This is a context manager. Some of the batches may be manifests of large payloads, whose
+        chunks are copied to the journal before the caller's block runs. After the block, PostgreSQL
         is told that the manifests have left `queue`.
 
         Yields the batches that the block should store. Manifests that were already acknowledged are
@@ -194,16 +196,18 @@ class PayloadsToJournal:
                 self._target.incoming.release_payload(name)
 
     async def end(self) -> None:
-        """Delete the chunks in PostgreSQL, unless RabbitMQ may still hold their message."""
+        """Delete from PostgreSQL the chunks of each payload that no RabbitMQ queue still holds."""
         for each in await available(self._source.live()):
-            # A payload is still `MOVING` if a move to the cluster was reversed halfway. Clear that
-            # state, which protects its chunks from deletion.
+            # If an earlier move to the cluster was reversed halfway, a payload may still be marked
+            # as `MOVING`. Clear that mark, because it would keep the payload's chunks from being
+            # deleted.
             if each.state == PayloadState.MOVING:
                 await available(
                     self._source.manifest_confirmed(each.name, self._clock(), PayloadState.MOVING)
                 )
-        # Delete only the chunks, and keep the rows of the payloads that no queue holds any more. If
-        # a copy of such a payload's message arrives late, the row shows that it is a duplicate.
+        # For the payloads that no queue holds any more, delete the chunks but keep each payload's
+        # own row. If a copy of such a payload's manifest arrives late, that row shows that the copy
+        # is a duplicate.
         await available(self._source.clean(self._clock(), 0))
 
     async def _declare(self, name: str) -> None:

@@ -44,8 +44,8 @@ class QueueReading:
         self._marker_task: asyncio.Task[None] | None = None
         self._ended = False
         self.old_marks = 0
-        """The number of marker messages that were found from earlier, interrupted readings of the
-        queue.
+        """How many stale end markers this reading has found. An earlier reading of the queue leaves
+        its marker message behind if it is interrupted.
         """
 
     async def begin(self) -> None:
@@ -63,7 +63,8 @@ class QueueReading:
         while True:
             try:
                 await self._publisher.publish(b"", properties, exchange="", key=self._queue)
-            except QueueFull:  # retry until reading has made space
+            # retry until our reading has made space for the marker
+            except QueueFull:
                 await asyncio.sleep(_RETRY_DELAY)
             else:
                 return

@@ -135,8 +135,8 @@ class MoveToCluster:
             try:
                 await incoming.declare(left)
             except PreconditionFailed as error:
-                # Somebody has replaced one of these queues with a new one of the same name. The new
-                # queue gets the messages.
+                # Since the move began, somebody has deleted one of these queues in the cluster and
+                # declared a different queue with the same name. The new queue gets the messages.
                 _log.warning("a queue has changed since the move began", reason=str(error))
         else:
             await incoming.declare(outgoing.queues(), outgoing.exchanges(), outgoing.bindings())

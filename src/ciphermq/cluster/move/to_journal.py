@@ -30,11 +30,13 @@ _CONCURRENT_QUEUES: Final = 8
 _POLL_INTERVAL: Final = 0.25
 _STOP_TIMEOUT: Final = 10.0
 _SETTLE_TIME: Final = 1.0
-"""Seconds without a further expired or delayed message after which the move expects no more."""
+"""RabbitMQ forwards expired and delayed messages to the servers' internal queues one by one. If
+none has arrived there for this many seconds, the move assumes that no more will come.
+"""
 _SETTLE_TIME_IF_MISSING: Final = 60.0
-"""How long the move waits for further expired or delayed messages if fewer messages have arrived
-than it counted at its start. The wait is long because RabbitMQ may be slow, and a message that
-arrived later would need another move.
+"""The seconds to wait in place of `_SETTLE_TIME` if messages seem to be missing: fewer have been
+moved than were counted when the move began. The wait is long because RabbitMQ may be slow, and the
+operator would have to run another move for a message that arrived after it.
 """
 _DISCONNECT_TIMEOUT: Final = 5.0
 """Seconds to wait for RabbitMQ to notice that this server has disconnected. Until then, the
@@ -63,7 +65,7 @@ class MoveToJournal:
         )
         self._shared = SharedTopology([], [], [])
         self._leftovers: set[str] = set()
-        """Queues that an earlier move has emptied."""
+        """The queues that an earlier move to the journal has emptied and left in RabbitMQ."""
         self._batches: dict[str, int] = {}
         """How many batches each queue still has in RabbitMQ, as far as is known."""
         self._stopping = False
@@ -114,9 +116,9 @@ class MoveToJournal:
     async def _declare(self) -> None:
         """Declare the cluster's queues, exchanges and bindings at the new engine."""
         queues, exchanges, bindings = self._shared
-        # Some queues were declared here by an earlier run or an earlier move, and clients may have
-        # deleted them since. Recreate such a queue only if it is needed, for its messages or its
-        # bindings.
+        # Some queues were already declared in the journal, either before this move was interrupted
+        # or by an earlier move. Clients may have deleted them since. So recreate such a queue only
+        # if it has messages or bindings to move.
         known = {each.name for each in queues} if self._begun else self._leftovers
         bound = set() if self._begun else {each.queue for each in bindings}
         for each in queues:
@@ -127,9 +129,10 @@ class MoveToJournal:
             await self._target.incoming.declare(new, exchanges, bindings)
 
     async def _declare_unless_replaced(self, spec: QueueSpec) -> None:
-        """Declare a queue, unless a client has declared another queue of its name here.
+        """Declare one of the cluster's queues in the journal, unless its name is taken there.
 
-        In that case, the client's queue gets the messages.
+        A client may have declared a different queue with that name since the move began. That queue
+        then gets the messages.
         """
         try:
             await self._target.incoming.declare([spec])
@@ -273,10 +276,10 @@ class MoveToJournal:
         return count
 
     def _subtract_moved(self, name: str, found: list[DeliveredMessage]) -> None:
-        """Subtract moved messages from the numbers of batches that are still in RabbitMQ.
+        """Update the counts of what is left in RabbitMQ, after `found` was moved from `name`.
 
-        A message may have expired into an internal queue after the queues were counted. It is then
-        subtracted from the count of the queue in which it expired.
+        RabbitMQ moves expired messages to an internal queue, and may have done so after we counted
+        the queues. Such a message was counted in its original queue, so it is subtracted there.
         """
         for message in found:
             counted = name
@@ -294,8 +297,9 @@ class MoveToJournal:
                 continue
             if is_foreign(bytes.fromhex(state.id)):
                 # This is a 1.x message, and `foreign_kind` raises an error if the 1.x extension is
-                # missing. Raise it before anything is stored. Otherwise each start of the server
-                # would store the other messages again.
+                # missing. Let that happen before any of these messages is stored. Otherwise every
+                # start of the server would store the messages before this one again, and then fail
+                # here.
                 foreign_kind()
             batch = MovedBatch(
                 messages.stored_fields(state, len(message.body)),

@@ -96,12 +96,13 @@ class PayloadDelivery:
         return True
 
     def _settled(self, batch: StoredBatch, origin: Origin) -> None:
-        """Ack a large payload's message to RabbitMQ, after this server has finished with it.
+        """Ack a large payload's manifest to RabbitMQ, after this server has finished with it.
 
-        That message (the manifest) is all that goes through the queues. PostgreSQL tracks which
-        queues hold it, so first record there that it has left this queue. Manifests are recognised
-        by their ids, and a few ordinary messages have such an id too. For those, the request to
-        PostgreSQL changes nothing.
+        The manifest is the small message that goes through the queues in place of the payload.
+        PostgreSQL tracks which queues hold it, so first record there that it has left this queue.
+
+        Manifests are recognised by their ids, and a few ordinary messages have such an id too. For
+        those, the request to PostgreSQL changes nothing.
         """
         channel = origin.reader.channel
 
@@ -134,9 +135,9 @@ class PayloadDelivery:
             self._delivered.disown(batch.seq)
             origin.reader.ack(origin.tag)
         else:
-            # Record only that the message is in the new queue. Copies for further queues may not be
-            # published yet, so we record that it has left the old queue only after all copies are
-            # published.
+            # For now, record only that the manifest is in the new queue. It may also be on its way
+            # to further queues. Its removal from the old queue is recorded later, when all of those
+            # copies have been published.
             await self._note(lambda: self._store.place(_name(batch), [place]))
 
     async def redriven(self, state: BatchState, before: str, queue: str, at_ms: int) -> None:
@@ -150,7 +151,10 @@ class PayloadDelivery:
             await self._leave(name, (before, state.placed_ms), (queue, at_ms))
 
     async def purged(self, states: list[BatchState], queue: str) -> None:
-        """Record that any large payloads' manifests among `states` are leaving `queue`."""
+        """Record in PostgreSQL that a purge is removing manifests of large payloads from `queue`.
+
+        `states` describes the purged batches. Those that are not manifests are ignored.
+        """
         for state in states:
             batch = int(state.id, 16)
             if state.messages == 1 and naming.may_be_manifest(batch):

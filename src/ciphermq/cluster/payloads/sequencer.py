@@ -12,7 +12,10 @@ from ciphermq.server.engine.interface import Published, PublishRequest
 
 
 class _Sequence:
-    """The state of the publishes with one key. After one is refused, the waiting ones fail too."""
+    """The state of the publishes that have the same key, and so run one after the other.
+
+    Once one of them is refused, those that wait behind it fail too.
+    """
 
     __slots__ = ("lock", "refused", "waiting")
 
@@ -26,7 +29,7 @@ class PublishSequencer:
     """Runs publishes that have the same key one after the other."""
 
     def __init__(self, publisher: ConfirmedPublisher) -> None:
-        """Store `publisher`, in whose `pending_bytes` the waiting publishes are counted."""
+        """Create the sequencer. The publishes that wait here count in `publisher.pending_bytes`."""
         self._publisher = publisher
         self._sequences: dict[str, _Sequence] = {}
 
@@ -42,7 +45,8 @@ class PublishSequencer:
     ) -> asyncio.Task[Published]:
         """Run `work` after the earlier publishes with the same key.
 
-        Later publishes wait for `work` itself, but not for the awaitable that it returns.
+        `work` starts the publish, and returns an awaitable for its result. The next publish with
+        this key may start as soon as `work` has returned, without waiting for that result.
         """
         sequence = self._sequences.setdefault(key, _Sequence())
         sequence.waiting += 1

@@ -70,7 +70,11 @@ class PayloadUploads:
     # --- queues for chunks --------------------------------------------------------------------
 
     async def declare(self, spec: QueueSpec) -> QueueInfo:
-        """Begin a large payload unless it exists, and return the state of its queue for chunks."""
+        """Begin the upload of a large payload, unless it has begun already.
+
+        A sender begins an upload by declaring a queue for the payload's chunks. Return the state of
+        that queue.
+        """
         name = spec.name
         client, payload = naming.parse_queue(name) or ("", 0)
         if not naming.may_be_manifest(int.from_bytes(naming.batch_id(payload, 0, 0), "big")):
@@ -89,12 +93,13 @@ class PayloadUploads:
         return _info(await available(self._store.declare(name, self._clock())), client)
 
     async def begun(self, prefix: str) -> list[QueueInfo]:
-        """Return the large payloads whose queues for chunks have names that begin with `prefix`.
+        """Return the large payloads whose names begin with `prefix`.
 
-        If the database is unavailable and `prefix` names exactly one payload, this raises an error.
-        For any other prefix it returns an empty list instead. Listing queues must keep working
-        without the database, because clients use it to find any queue's properties, as Celery does
-        at each declaration.
+        A payload is named after the queue to which its sender publishes the chunks. If the database
+        is unavailable and `prefix` names exactly one payload, this raises an error. For any other
+        prefix it returns an empty list instead. Listing queues must keep working without the
+        database, because clients use it to find any queue's properties, as Celery does at each
+        declaration.
         """
         if (exact := naming.parse_queue(prefix)) is not None:
             found = await available(self._store.find(prefix))
@@ -145,8 +150,8 @@ class PayloadUploads:
         stored = await available(
             self._store.store(
                 name,
-                # A batch that is not a chunk of this payload gets a huge number, so it is never
-                # accepted as the next chunk.
+                # If the batch is not one of this payload's chunks, `number` is huge. It then never
+                # matches the next chunk's number, and the batch is refused.
                 number,
                 publish.sealed,
                 self._clock(),
@@ -220,8 +225,9 @@ class PayloadUploads:
             await self._note_stored(name)
             raise
         except (NotFound, QueueFull, ResourceLimit, Unroutable) as error:
-            # Forget the queues that we have recorded for the payload, but only if its message was
-            # certainly not stored. Otherwise a receiver may get the message, and need the chunks.
+            # RabbitMQ has refused the manifest. Delete our record of the queues that hold it, but
+            # only if it was certainly not stored. If it was stored after all, a receiver will need
+            # the chunks, and that record keeps them from being deleted.
             if not error.maybe_stored:
                 await available(self._store.manifest_refused(name))
             raise

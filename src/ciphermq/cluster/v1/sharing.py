@@ -1,7 +1,8 @@
-"""Requeues the sealed messages that clients of 1.x can't take.
+"""Requeues the sealed messages that were prefetched for CipherMQ 1.x clients.
 
-RabbitMQ gives each reader of a queue whatever message comes next. So a reader whose consumers speak
-only 1.x also gets sealed messages, which another client may be waiting for.
+Those clients can't read the sealed batches of this version. But RabbitMQ gives each reader of a
+queue whatever message comes next. So a reader whose consumers speak only 1.x also gets sealed
+messages, which another client may be waiting for.
 """
 
 from __future__ import annotations

@@ -39,7 +39,7 @@ class ClusterV1:
         return self._resends.request(client, batch_id)
 
     def on_notice(self, notice: str) -> None:
-        """Deliver a message again if another server's client asks for it."""
+        """Handle another server's request to redeliver a 1.x message. Ignore other notices."""
         if notice.startswith(RESEND):
             self._resends.on_notice(notice)
 

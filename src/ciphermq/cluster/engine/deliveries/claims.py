@@ -41,8 +41,9 @@ _NOTICE: Final = "claims "
 _REPORT_INTERVAL: Final = 1.0
 """Seconds between two of a server's reports to the other servers."""
 _MAX_MISSED: Final = 5
-"""How many reports in a row another server may miss before it counts as gone. If a server crashes
-while it holds batches, the other servers delay their redelivery for this many intervals.
+"""How many of its periodic reports a server may miss in a row before the others consider it gone.
+If a server crashes while its clients work on timed-out batches, the other servers hold back the
+redeliveries of those batches for this many report intervals.
 """
 _ANSWER_TIMEOUT: Final = 30.0
 """Seconds to wait for another server to say which batches it still handles. The timeout is for a
@@ -63,7 +64,9 @@ class _Report(msgspec.Struct, frozen=True, omit_defaults=True):
     slow: frozenset[str] = frozenset()
     kept: frozenset[str] = frozenset()
     done: tuple[str, ...] = ()
-    """The batches that were settled since the last report, but that RabbitMQ will redeliver."""
+    """The batches that the reporting server's clients have settled since its last report, but whose
+    acks didn't reach RabbitMQ because of a consumer timeout. RabbitMQ will redeliver them.
+    """
     question: int = 0
     """The sequence number of the latest question that the reporting server has asked the others.
     See `ServerClaims.ask`.
@@ -89,20 +92,35 @@ class Claimant(Protocol):
     """The interface through which `ServerClaims` learns about this server's own deliveries."""
 
     def tick(self) -> None:
-        """Note which queues have long-unacked deliveries. This is called before each report."""
+        """Note the queues in which a delivery has stayed unacked for a long time.
+
+        This is called once in each report interval.
+        """
 
     def claims(self) -> tuple[frozenset[str], frozenset[str]]:
-        """Return the queues with long-unacked deliveries, and the batches kept after a timeout."""
+        """Return the two sets that this server reports to the other servers.
+
+        The first has the queues in which a delivery has stayed unacked for a long time. The second
+        has the batches that clients here are still working on after RabbitMQ's consumer timeout.
+        """
 
     async def catch_up(self, queues: Collection[str]) -> None:
-        """Wait until this server has learnt of any consumer timeouts that have hit these queues."""
+        """Wait until this server knows of every consumer timeout so far in these queues."""
 
     def review(self) -> None:
-        """Reconsider the redeliveries that are held back, because a report may have changed."""
+        """Check whether any held-back redelivery can now be acked, or passed to a client.
+
+        A redelivery is held back while another server reports that its client is still working on
+        the batch. This is called whenever the other servers' reports may have changed.
+        """
 
 
 class ServerClaims:
-    """Exchanges reports with the other servers about batches affected by consumer timeouts."""
+    """Exchanges reports with the other servers, so that no batch is handled twice.
+
+    A report says which batches a server's clients are still working on, or have settled, after
+    RabbitMQ's consumer timeout.
+    """
 
     def __init__(self, here: Claimant, tasks: EngineTasks) -> None:
         self._here = here
@@ -120,8 +138,8 @@ class ServerClaims:
         self._due = asyncio.Event()
         self._sending = asyncio.Lock()
         self._reporting = False
-        """Whether the last report listed any queue. If so, one more report is needed even if there
-        is nothing to say, so that the other servers drop that list.
+        """Whether this server's last report to the others named any queue. If so, one more report
+        must be sent even if it is empty, so that the other servers forget those queues.
         """
         self._destination: tuple[ClusterConnection, str] | None = None
         self._channel: Channel | None = None
@@ -135,7 +153,11 @@ class ServerClaims:
     # --- what is known ------------------------------------------------------------------------
 
     def __bool__(self) -> bool:
-        """Return whether any other server is reporting, or any settled batch is remembered."""
+        """Return whether a redelivered batch has to be checked against the servers' reports.
+
+        That is the case if another server is sending reports, or if we remember any batch that was
+        settled but may be redelivered.
+        """
         return bool(self._others or self._done)
 
     def is_done(self, key: str) -> bool:
@@ -224,9 +246,9 @@ class ServerClaims:
         while True:
             await asyncio.sleep(_REPORT_INTERVAL)
             self._here.tick()
-            # Count missed intervals rather than seconds. If this server's event loop was stalled,
-            # the others' reports are still waiting to be read, and those servers must not count as
-            # gone.
+            # Forget the servers that have stopped reporting. Measure their silence in runs of this
+            # loop rather than in seconds: if our event loop was stalled, their reports are merely
+            # waiting to be read.
             for name, other in list(self._others.items()):
                 other.missed += 1
                 if other.missed > _MAX_MISSED:

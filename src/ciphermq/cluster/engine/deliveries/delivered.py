@@ -67,9 +67,10 @@ def delivery_key(queue: str, message_id: str | None, state: BatchState) -> str:
 
 
 class KeptBatch:
-    """Stands in for the channel of a batch after RabbitMQ's consumer timeout has closed it.
+    """Receives the ack for a batch whose channel was closed by RabbitMQ's consumer timeout.
 
-    The client keeps working on the batch, and its ack comes here. See `timeouts`.
+    The client keeps working on such a batch, but its ack can no longer go to the channel. See
+    `timeouts`.
     """
 
     def __init__(self, seq: int, origin: Origin, on_ack: Callable[[KeptBatch], None]) -> None:
@@ -84,7 +85,11 @@ class KeptBatch:
         return None
 
     def ack(self, tag: int) -> None:
-        """Record that the batch is settled. The server that gets its redelivery will ack it."""
+        """Record that the client has settled the batch.
+
+        RabbitMQ can't be told, because the batch's channel is closed. So it redelivers the batch,
+        and the server that gets the redelivery acks it.
+        """
         self._on_ack(self)
 
     async def flush(self) -> None:
@@ -178,7 +183,10 @@ class DeliveredBatches:
         return self.last_lsn
 
     def origin(self, batch: StoredBatch) -> Origin | None:
-        """Return the RabbitMQ delivery that brought the batch, or None if it needs no ack now."""
+        """Return the RabbitMQ delivery that brought the batch.
+
+        Return None if the batch has been detached from its delivery (see `disown`).
+        """
         return self._origins.get(batch.seq)
 
     def disown(self, seq: int) -> Origin | None:
@@ -216,7 +224,10 @@ class DeliveredBatches:
         return kept
 
     def holds(self, kept: KeptBatch) -> bool:
-        """Return whether a batch from a timed-out channel is neither settled nor redelivered."""
+        """Return whether a client is still working on a batch whose channel has timed out.
+
+        This becomes False once the batch is settled, or is linked to its redelivery by `resume`.
+        """
         return kept in self._by_reader
 
     def resume(self, kept: KeptBatch, tag: int) -> None:
@@ -232,7 +243,10 @@ class DeliveredBatches:
     # --- for the broker -----------------------------------------------------------------------
 
     def append(self, kind: int, meta: bytes, payload: Sealed | None = None) -> int:
-        """Return a sequence number for a record, without storing the record."""
+        """Pretend to append a journal record for the broker, and return its sequence number.
+
+        Nothing is stored, because RabbitMQ keeps the messages.
+        """
         self.last_lsn += 1
         if kind == RecordKind.DEAD:
             self.on_move()
@@ -249,10 +263,10 @@ class DeliveredBatches:
             self.v1_acks.add(origin.reader)
         elif batch.count == 1 and may_be_manifest(batch.id):
             self.on_manifest(batch, origin)
-            # Normally `on_manifest` sends the ack later, after it has updated the database. But if
-            # the batch's channel has timed out, RabbitMQ has already requeued the batch, and
-            # another server could deliver it in the meantime. So in that case, report it as settled
-            # now.
+            # For a large payload's manifest, `on_manifest` sends the ack later, after it has
+            # updated the database. That is too late if the batch's channel has timed out: RabbitMQ
+            # has already requeued the batch, and another server could deliver it meanwhile. So in
+            # that case, go on and report the batch as settled now.
             if not isinstance(origin.reader, KeptBatch):
                 return
         origin.reader.ack(origin.tag)

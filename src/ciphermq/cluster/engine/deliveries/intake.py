@@ -134,17 +134,19 @@ class DeliveryIntake:
     async def _wait_for_former_consumer(
         self, reader: QueueReader, order: ArrivalOrder[_Delivered], since: float
     ) -> None:
-        """Keep waiting for a missing batch while RabbitMQ still counts our lost channel's consumer.
+        """Keep waiting for a missing batch while RabbitMQ believes that our old consumer is alive.
 
-        RabbitMQ may have assigned the missing batch to that consumer, and requeues the batch only
-        when it drops the consumer. That can take many seconds if a node hangs while it shuts down.
+        The old consumer belonged to a channel that we have lost. RabbitMQ may have assigned the
+        missing batch to it, and requeues the batch only when it notices that the consumer is gone.
+        That can take many seconds if a node hangs while it shuts down.
         """
         timeout = _POLL_INTERVAL
 
         def waits() -> bool:
             return bool(order) and order.since == since and reader.order is order
 
-        # Ignore errors. They mean that the channel is lost, and its held-back batches with it.
+        # Ignore errors. An error means that the channel is lost, and RabbitMQ then redelivers the
+        # batches that we were holding back.
         with suppress(Refused, *FAILURES):
             while waits() and await reader.has_former_consumer():
                 timeout = _REORDER_TIMEOUT
@@ -218,7 +220,10 @@ class DeliveryIntake:
         return self._drop(reader, self._store.disown_all(reader))
 
     def drop(self, reader: QueueReader) -> set[str]:
-        """Forget all batches of a closing reader. Return the ids of those that no client held."""
+        """Forget all batches of a reader that is closing.
+
+        Return the ids of the batches in which no client had an unacked message.
+        """
         return self._drop(reader, self._store.disown_all(reader) + self.timeouts.let_go(reader))
 
     def _drop(self, reader: QueueReader, seqs: list[int]) -> set[str]:

@@ -41,9 +41,9 @@ from ciphermq.server.engine.clock import BrokerClock
 from ciphermq.server.engine.interface import Sealed
 
 _LINGER: Final = 0.5
-"""Seconds for which a batch's dead letters are collected before they are published together. Each
-publish copies the whole batch. So the time doubles after each publish, and even a slow consumer
-causes few copies.
+"""Seconds for which a batch's dead letters are collected, so that they can be published together.
+Each such publish copies the whole batch. So this time doubles after each publish, which keeps the
+number of copies small even if a slow consumer rejects the messages one by one.
 """
 _MAX_LINGER: Final = 64.0
 
@@ -92,7 +92,9 @@ class Returns:
         copy isn't mistaken for its original.
         """
         self._moved = False
-        """Whether the broker has moved messages that are not published yet."""
+        """Whether the broker has moved messages to another queue in memory, for example as dead
+        letters, and they have yet to be published to that queue in RabbitMQ.
+        """
         self._partly_dead: dict[int, _PartlyDead] = {}
         """The batches that have both dead letters and unsettled messages, by their sequence number.
         """
@@ -113,9 +115,10 @@ class Returns:
         return self._publish_all(ready) if ready else []
 
     def _take_moved(self) -> list[QueueEntry]:
-        """Return the newly moved messages that can be published now.
+        """Return the entries that the broker has just moved to another queue in memory.
 
-        Dead letters whose batch still has unsettled messages are left out, and are published later.
+        The caller publishes them to RabbitMQ. Dead letters whose batch still has unsettled messages
+        are left out, and are published later.
         """
         self._moved = False
         state, ready = self._broker.state, []
@@ -139,8 +142,9 @@ class Returns:
     def _is_moved(self, entry: QueueEntry) -> bool:
         """Return whether the broker has moved `entry`, for example as a dead letter.
 
-        A delivered entry is in its reader's `Queue`. A moved entry is in the `Queue` that stands
-        for the declared queue.
+        The `Queue` object that holds the entry shows this. An entry that RabbitMQ has delivered is
+        in its reader's own `Queue`. When the broker moves it, it goes into the `Queue` that stands
+        for the declared destination queue.
         """
         return self._broker.state.queues.get(entry.queue.spec.name) is entry.queue
 
@@ -162,8 +166,8 @@ class Returns:
     def _publish_all(self, entries: list[QueueEntry]) -> list[asyncio.Task[None]]:
         tasks = []
         for entry in entries:
-            # Skip an entry that has no messages left. They may have been merged into an earlier
-            # entry of this loop, or their channel may have been lost.
+            # Skip an entry that has no messages left. An earlier iteration may have merged its
+            # messages into another entry, or the channel that delivered them may have been lost.
             if entry.live:
                 merge_siblings(self._broker.state, entry)
                 tasks.append(self._tasks.track(self._move(entry)))
@@ -178,10 +182,10 @@ class Returns:
         try:
             await until_done(lambda: self._send_to(queue, entry))
         except (QueueFull, Unroutable, NotFound):
-            # The queue that the dead letters were routed to has refused them. So fall back to the
-            # original queue's own dead-letter queue, which has no limits. Declare that queue again,
-            # in case somebody has deleted it in RabbitMQ. The refusing queue's dead-letter queue is
-            # not used, because it may belong to another client.
+            # The dead letters' destination queue has refused them. So fall back to the dead-letter
+            # queue of the queue that they came from, which has no limits. Declare it again, in case
+            # somebody has deleted it in RabbitMQ. We don't use the destination's own dead-letter
+            # queue, because that may belong to another client.
             source = self._broker.state.queues.get(entry.dead.queue if entry.dead else "", queue)
             dead = source if source.is_dead else self._broker.topology.dead_queue(source)
             await until_done(lambda: self._topology.redeclare_dead(dead))
@@ -201,10 +205,11 @@ class Returns:
     async def _send(
         self, entry: QueueEntry, name: str, *, again: bool = False, is_delayed: bool = False
     ) -> None:
-        """Publish a copy of `entry` with its current state, unless it has been dropped.
+        """Publish a copy of `entry`, with its current delivery state, to the queue `name`.
 
-        With `again`, the copy is marked as a redelivery. With `is_delayed`, it waits in the delay
-        queues until its back-off ends.
+        Nothing is published if this server has dropped the entry meanwhile. With `again`, the copy
+        is marked as a redelivery. With `is_delayed`, the copy waits in the delay queues until its
+        back-off ends.
         """
         sealed = self._store.fresh(entry.batch.seq)
         if sealed is None or not entry.live:
@@ -247,15 +252,17 @@ class Returns:
         With `sealed`, return only sealed batches, and keep the 1.x messages.
         """
         if not sealed:
-            # First publish the dead letters that are still being collected. Their batches can be
-            # acknowledged only after that, and the reader may be about to close.
+            # First publish any dead letters that are waiting for the rest of their batch. A batch
+            # can be acknowledged only after its dead letters are published, and the reader may be
+            # about to close.
             await asyncio.gather(*map(asyncio.shield, self.publish_waiting(reader.queue)))
             if ready_entries(reader.queue):
                 await reader.take_requeued()
         unchanged, copies, channel = [], [], reader.channel
-        # The client may start consuming again at any moment. So this loop claims all entries
-        # without awaiting anything. Otherwise the client could get a later entry first, and then
-        # get that entry's requeued copy as well.
+        # The client may start consuming again at any moment. So this loop takes all entries away
+        # from the client without awaiting anything. If it awaited, the client could receive an
+        # entry that the loop hasn't reached yet, and later receive the same batch again after it
+        # was requeued.
         for entry in ready_entries(reader.queue):
             if sealed and entry.batch.foreign:
                 continue
@@ -282,8 +289,12 @@ class Returns:
         return not any(entry.live for entry in paused)
 
     def _has_long_pause(self, entry: QueueEntry) -> bool:
-        """Return whether all of a batch's messages wait for longer than any default back-off."""
-        # In the delay queues, a dead letter would expire by its former time to live.
+        """Return whether all of a batch's messages wait for a retry that is unusually far off.
+
+        That means further off than the longest default back-off.
+        """
+        # Never send a 1.x message or a dead letter to the delay queues. A dead letter would expire
+        # there, by the time to live that it had before it became a dead letter.
         if entry.batch.foreign or entry.dead is not None:
             return False
         state = messages.state_of(entry, self._clock.offset_ms)
@@ -295,9 +306,9 @@ class Returns:
         """Replace a batch in its RabbitMQ queue `name` with a copy that has its current state. With
         `is_delayed`, the copy reaches that queue only when its back-off ends."""
         if (sending := self._sending_back.get(entry)) is not None:
-            # A copy is already being published, so wait for that. This can happen to a batch that
-            # is waiting for a retry, because it still looks like a prefetched batch that no client
-            # holds.
+            # A copy of this batch is already being published, so just wait for that. The second
+            # call happens because a batch that awaits a retry still looks unclaimed during the
+            # publish.
             return asyncio.shield(sending)
         bits = entry.ready
         entry.held |= bits  # hide the messages from clients during the publish
@@ -311,8 +322,9 @@ class Returns:
                 if entry.live and bits:
                     self._broker.state.put_back(entry, bits, self._clock.steady())
             else:
-                # The copy is stored, so drop the original. If the batch's retry delay ended during
-                # the publish, a client may hold the original by now, and then gets the batch twice.
+                # RabbitMQ has stored the copy, so drop the original. If the batch's retry delay
+                # ended during the publish, a client may have received the original by now. That
+                # client's batch is then delivered twice.
                 if entry.live:
                     self._intake.remove(entry)
 
@@ -327,7 +339,8 @@ class Returns:
 
         If the consumers' node has crashed, RabbitMQ keeps these messages as unacknowledged until
         the queue gets another leader, which may never happen. We can't tell a crash from a lost
-        connection, and after a mere lost connection the copies are duplicates.
+        connection. If only the connection was lost, RabbitMQ requeues the originals too, and so the
+        messages are duplicated.
         """
         # Skip the servers' internal queues, because their consumers are cancelled only at shutdown.
         if reader.key not in (EXPIRED, DUE):

@@ -64,7 +64,7 @@ class Settlements:
         delay_ms: int | None,
         tried: bool,
     ) -> Awaitable[None]:
-        """Redeliver messages later or, without `requeue`, dead-letter them with the reason."""
+        """Reject messages: redeliver them later, or dead-letter them if `requeue` is False."""
         entry = self._entry(owner, tag)
         outcome = self._settle(
             lambda: self._broker.nack(
@@ -100,8 +100,8 @@ class Settlements:
     def _settle(self, decide: Callable[[], None]) -> asyncio.Future[Any]:
         """Call `decide`, which acks or nacks messages at the broker, and return a future.
 
-        The future is done when RabbitMQ has stored the dead letters that could be published at
-        once.
+        If that produces dead letters, the future is done when RabbitMQ has stored them. It doesn't
+        wait for dead letters that are held back until the rest of their batch is settled.
         """
         try:
             decide()

@@ -39,8 +39,9 @@ from ciphermq.cluster.engine.tasks import EngineTasks
 from ciphermq.errors import Refused
 
 _SLOW_INTERVALS: Final = 3
-"""For how many report intervals a reader is still reported as slow after it has stopped holding a
-delivery for long. Its last ack may have reached RabbitMQ just after the consumer timeout.
+"""A reader is *slow* while it holds an unacked delivery for long enough that RabbitMQ's consumer
+timeout could hit it. After its ack, the reader is still reported to the other servers as slow for
+this many report intervals, because the ack may have reached RabbitMQ too late.
 """
 _POLL_INTERVAL: Final = 0.25
 _POLLS: Final = 20
@@ -77,8 +78,8 @@ class ConsumerTimeouts:
     ) -> None:
         """Connect to the engine's other parts.
 
-        `admit` may hold a delivery back. `hand_over` is called with such a delivery once it may go
-        to a client.
+        The method `admit` may hold a delivery back. The callback `hand_over` gets such a delivery
+        once it may go to a client.
         """
         self._store = store
         self._tasks = tasks
@@ -102,12 +103,18 @@ class ConsumerTimeouts:
         """
 
     def start(self, readers: QueueReaders, connection: ClusterConnection, exchange: str) -> None:
-        """Start watching the readers, and reporting to the other servers through `exchange`."""
+        """Start watching the readers for deliveries that stay unacked for a long time.
+
+        The findings are reported to the other servers through `exchange`.
+        """
         self._readers = readers
         self._claims.start(connection, exchange)
 
     def hear(self, notice: str) -> None:
-        """Handle another server's report. Ignore other notices."""
+        """Handle a notice in which another server reports its timed-out batches.
+
+        All other notices are ignored.
+        """
         self._claims.hear(notice)
 
     async def stop(self) -> None:
@@ -138,9 +145,9 @@ class ConsumerTimeouts:
     async def _fetch_again(self, reader: QueueReader, batches: int) -> None:
         """Fetch the batches that RabbitMQ has requeued after its consumer timeout.
 
-        This is for a reader without consumers, which would not get them otherwise. A client may
-        have finished these batches, and the servers remember that only for a while. A batch that
-        stayed in the queue for longer would be delivered to a client again.
+        A reader without consumers would not get these batches by itself, so they would stay in the
+        queue. But a client may have finished them, and the servers remember that only for a while.
+        Fetching them now lets us recognise and ack them. Later, they would go to a client again.
         """
         with suppress(Refused):
             for _ in range(_POLLS):
@@ -248,7 +255,10 @@ class ConsumerTimeouts:
     # --- for `ServerClaims` -------------------------------------------------------------------
 
     def tick(self) -> None:
-        """Note which readers have long-unacked deliveries, and forget the finished batches."""
+        """Update which readers are slow, and forget the timed-out batches that are finished.
+
+        A reader is slow if it has held the same unacked delivery since the previous call.
+        """
         self._kept = {
             reader: left
             for reader, kept in self._kept.items()
@@ -268,7 +278,11 @@ class ConsumerTimeouts:
         self._slow |= dict.fromkeys([*waiting, *self._kept], _SLOW_INTERVALS)
 
     def claims(self) -> tuple[frozenset[str], frozenset[str]]:
-        """Return the queues with long-unacked deliveries, and the batches kept after a timeout."""
+        """Return the two sets that this server reports to the other servers.
+
+        The first has the queues in which a delivery has stayed unacked for a long time. The second
+        has the batches that clients here are still working on after RabbitMQ's consumer timeout.
+        """
         kept = frozenset(filter(self._kept_here, self._by_key))
         return frozenset(reader.name for reader in self._slow), kept
 
