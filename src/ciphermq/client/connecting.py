@@ -46,7 +46,8 @@ class ConnectContext:
             await self._client.close(error)
 
     if not TYPE_CHECKING:
-        # These methods are hidden from type checkers, so that they still reject a plain `with`.
+        # These methods are hidden from type checkers, so that type checkers still reject a plain
+        # `with`.
 
         def __enter__(self) -> None:
             raise TypeError(

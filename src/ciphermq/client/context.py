@@ -317,7 +317,10 @@ class ClientContext:
         return SelfRenewal(self.identity)
 
     def _must_renew_expired(self) -> bool:
-        """Return whether the certificate has expired, and the client may still ask for another."""
+        """Return whether the certificate has expired, but can be renewed automatically.
+
+        That is so if the CA renews on request, and has not revoked the certificate.
+        """
         if not self.identity.verifier.renews or not self.renewal.has_expired():
             return False
         self.refresh()  # another process may have renewed the certificate

@@ -521,8 +521,9 @@ class Groups:
             except CipherMQError as error:
                 withdrawn = state.creating and isinstance(error, _FINAL_REFUSALS)
                 if withdrawn:
-                    # It is safe to forget this record, because a later group of this name gets a
-                    # new key and a higher version.
+                    # The broker has refused the first record of a new group. It is safe to forget
+                    # that record, because a later group of this name gets a new key and a higher
+                    # version.
                     await in_thread(self._signed.remove, name)
                 if isinstance(error, PreconditionFailed) and attempt < _ATTEMPTS:
                     replaced, basis = basis.registered, await self._basis(name)
@@ -547,10 +548,10 @@ class Groups:
             basis, change = _Basis(verified, state, verified.version), partial(_clients, name)
 
     async def _cut_off(self, name: str, basis: _Basis) -> int:
-        """Return a cut-off time: the next record drops the former keys that were replaced before
-        it.
+        """Return the cut-off time for dropping old group keys from the group's next record.
 
-        Returns 0, which keeps all keys, unless the rotation schedule has begun a new period.
+        A key that was replaced before that time is dropped. Returns 0, which keeps all keys, unless
+        the key rotation schedule has begun a new period.
         """
         if self._schedule is None or not any(map(self._is_new_period, basis.records)):
             return 0
@@ -585,8 +586,9 @@ class Groups:
         try:
             return identity.accept_group(record, name, now, ended=True)
         except KeyRecordRolledBack:
-            # A higher version is known, which is no error here. `accept_group` checks the version
-            # last, so it has already confirmed that this identity's key signed the record.
+            # The trust file knows a higher version of the record, which is no error here.
+            # `accept_group` checks the version last, so it has already confirmed that this
+            # identity's key signed the record.
             return group_records.verify(
                 record, expected_group=name, verifier=identity.verifier, now_ms=now, ended=True
             )
@@ -624,8 +626,9 @@ class Groups:
             try:
                 theirs = identity.accept_group(found, name, now_ms(), ended=True)
             except KeyRecordRevoked as error:
-                # We don't continue from `own`, because that could bring back a member that another
-                # copy of the identity has removed.
+                # The broker's record was signed with a certificate that is now revoked. We don't
+                # fall back on our own record, `own`, because that could bring back a member that
+                # another copy of the identity has removed.
                 raise KeyRecordRevoked(
                     f"a revoked certificate has signed the newest record of the group {name!r}. "
                     "Run `ciphermq groups renew` with a new certificate on the copy that signed "
@@ -634,7 +637,8 @@ class Groups:
                 ) from error
         elif found == identity.groups.read(name):
             if state.pending:
-                # The broker has our record, so only its confirmation was lost.
+                # The broker has our newest record, although we never got its confirmation. So treat
+                # the record as confirmed.
                 with suppress(KeyRecordError):
                     self._verify(name, found)
                 state = self._signed.confirm(name, state)
@@ -660,9 +664,10 @@ class Groups:
             return True
         own_keys, their_keys = self._open(own), self._open(theirs)
         if {*own_keys}.isdisjoint(their_keys):
-            # With no key in common, `theirs` is normally a new group. But key rotation may have
-            # deleted the common keys. In that case, a member's removal that the broker has not
-            # confirmed yet must not be lost.
+            # If the two records have no key in common, `theirs` normally belongs to a new group of
+            # the same name. But it may also be the same group, after key rotation has deleted the
+            # common keys. `theirs` may then lack our removal of a member, if the broker has not
+            # confirmed that removal yet (`state.new_key`).
             return state.new_key and self._may_have_deleted_keys(own)
         return own_keys[0] not in their_keys
 
@@ -717,8 +722,9 @@ class Groups:
         identity, before = self._context.identity, basis.state
         seen = identity.trust.known(name)
         if seen is not None and basis.record is None and self._is_of_former_key(seen):
-            # The remembered version was signed with a former certificate key of this identity. We
-            # ignore it, because a thief of that key may have signed the highest possible version.
+            # The trust file's version for this group comes from a record that was signed with a
+            # former certificate key of this identity. We ignore that version, because a thief of
+            # that key may have signed the highest possible version.
             seen = None
         known = max(seen.version if seen else 0, basis.record.version if basis.record else 0)
         held = self._held_keys(basis)
@@ -784,13 +790,15 @@ class Groups:
             or not former
             or self._is_new_period(before)
             or basis.has_two_keys
-            # A member is leaving. That needs a new key even if this record lists the member without
-            # the secret, because another record may have given the member the secret.
+            # A member is leaving, so the group needs a new key. That holds even if the previous
+            # record lists the member without giving it the group's key, because another record may
+            # have given it that key.
             or not basis.holders <= keys.keys()
             or _is_holder_revoked(basis, keys)
             or before.suite is not identity.suite
-            # The previous record doesn't say which certificates have had the key, so a revocation
-            # of one of them would go unnoticed.
+            # `earlier` has the certificates whose holders were given the current key. If the
+            # previous record lists none, a revocation of such a certificate would go unnoticed, so
+            # make a new key.
             or not earlier
             or len(earlier | certificates) > MAX_GROUP_CERTIFICATES
             or self._has_revoked(earlier - certificates)

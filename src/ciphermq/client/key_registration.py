@@ -155,15 +155,16 @@ class KeyRegistration:
         except KeyRecordExpired:
             # The broker's record has expired, but its version may still be higher than ours:
             # versions are timestamps, and another copy of this identity may have had its clock
-            # ahead. If the record is ours, the next one must exceed that version.
+            # ahead. If this identity has signed the broker's record, our next record must exceed
+            # that version.
             signed = keyrecord.parse(known)
             is_own = key_records.is_signed_by(signed, self._identity.certificate)
             is_own = is_own or self._is_of_former_key(signed)
             return self._successor(record, signed.record.version) if is_own else record
         except KeyRecordNotYetValid:
             # The broker's record is dated in the future. We replace it with a higher version only
-            # if our clock is right and we have that record's private key. Otherwise this copy of
-            # the identity could replace a newer key with a former one.
+            # if our clock is right and we have the private key for the public key in that record.
+            # Otherwise this copy of the identity could replace a newer key with a former one.
             broker_clock.check(now_ms())
             signed = keyrecord.parse(known)
             said = signed.record
@@ -180,15 +181,16 @@ class KeyRegistration:
         if newest.version <= keyrecord.parse(record).record.version:
             return record
         if newest.key_id == self._identity.current_key.key_id:
-            # Both records are for the same key, but the other copy of the identity may have an
-            # older certificate. Its record then expires earlier than ours, because a record expires
-            # with its certificate.
+            # Our record and the broker's are for the same key. But the broker's comes from another
+            # copy of the identity, which may have an older certificate. That record then expires
+            # earlier than ours, because a record expires with its certificate.
             own = keyrecord.parse(record).record
             same = newest.certificate_sha256 == own.certificate_sha256
             if same or newest.not_after_ms >= own.not_after_ms:
                 return known
             return self._successor(record, newest.version)
-        self._identity.keys.reload()  # another process may have made that key
+        # Another process of this identity may have made the key that the broker's record names.
+        self._identity.keys.reload()
         if newest.key_id in self._identity.keyring:
             # The broker's record is for a former key, which our current key has replaced.
             return self._successor(record, newest.version)

@@ -161,8 +161,9 @@ async def _leave_expired_broker(context: ClientContext) -> None:
         return
     connection.replacing = True
     context.connection.replace(connection)
-    # If the peer is a thief, it never lets the new connection succeed. So we also close the old
-    # connection after a timeout.
+    # Normally the old connection is closed once the new one is open. But the server may be an
+    # impostor with the stolen, expired key, who would never let the new connection succeed. So we
+    # also close the old connection after a timeout.
     asyncio.get_running_loop().call_later(
         context.timeouts.close, connection.close, "the broker's certificate has expired"
     )

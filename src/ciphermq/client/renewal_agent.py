@@ -90,7 +90,7 @@ class RenewalRun:
     published: bool = False
     """Whether at least one server has accepted the CRL."""
     refused: bool = False
-    """Whether a server has failed although it was reachable."""
+    """Whether the run has failed at a server although that server was reachable."""
 
     @property
     def is_clock_in_doubt(self) -> bool:
@@ -115,9 +115,9 @@ async def run_once(
     are faulty.
     """
     servers = split_url(url)
-    # The recovery date allows the renewal of certificates that expired before it. A date in the
-    # future would allow that for every certificate that expires until then, so we reset such a date
-    # to now.
+    # `recovered_ms` is the time of the last run with `recover`. Certificates that expired before
+    # that time may still be renewed. A time in the future would allow that for every certificate
+    # that expires until then, so we reset such a time to now.
     if recover or authority.enrolment.recovered_ms > now_ms():
         authority.enrol(lambda old: msgspec.structs.replace(old, recovered_ms=now_ms()))
     run = RenewalRun(authority.issue_crl(now_ms=now_ms()))

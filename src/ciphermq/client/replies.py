@@ -385,8 +385,9 @@ class Requests:
                 sender=message.sender,
             )
         elif PAYLOAD_HEADER in message.headers:
-            # Downloading a large payload removes this header. It is still there, so the payload was
-            # too large and was skipped.
+            # This header describes a large payload, and is removed once that has been downloaded.
+            # The header is still there, so the download was skipped because the payload was too
+            # large.
             reason = f"the reply of {request.to!r} has more than {limits.PAYLOAD_IN_MEMORY} bytes"
             request.reply.set_exception(BatchTooLarge(f"{reason}: have it sent as a message"))
         else:

@@ -59,7 +59,7 @@ def key_service_checks(
     async def check() -> None:
         if watch.is_due:
             # With short-lived certificates, the hourly jobs run every few minutes. `is_due` keeps
-            # the commands from running that often.
+            # the commands that fetch secrets from running that often.
             await alerts.set("key_service", active=not await watch.check())
 
     return [check]

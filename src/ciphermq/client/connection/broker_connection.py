@@ -392,8 +392,9 @@ class BrokerConnection:
             # Mark the connection as useless, so that the delay between reconnections grows for as
             # long as the broker keeps refusing.
             self.useful = False
-            # The message of the refused nack may be redelivered, and later deliveries must not be
-            # handled before it. Closing the connection requeues them all.
+            # The broker may redeliver the message whose nack it has refused, and later messages
+            # must not be handled before that one. So close the connection, which makes the broker
+            # requeue all of its unacked messages.
             self.close("a nack was not stored")
 
     async def wait_settled(self, limit: float) -> None:
@@ -448,7 +449,7 @@ class BrokerConnection:
             case Close():
                 self._closing(frame)
             case _:
-                pass  # only HELLO is left, and `dial` has handled it
+                pass  # the only other frame is HELLO, which `dial` has handled
 
     def _delivered(self, frame: DeliverFrame) -> None:
         try:

@@ -99,7 +99,11 @@ class ReconnectingConnection:
     def __init__(
         self, url: str, opener: Callable[[], Awaitable[BrokerConnection]], close_timeout: float
     ) -> None:
-        """`opener` opens a connection whose owner is this object."""
+        """Prepare to connect to `url`, without opening a connection yet.
+
+        `opener` is the function that opens each connection. It must make this object the new
+        connection's owner, so that this object is told when the connection ends.
+        """
         self.url = url
         self.connections_made = 0
         """How many connections were opened so far."""

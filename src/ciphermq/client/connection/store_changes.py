@@ -185,7 +185,10 @@ class StoreChanges:
             pending.pop(what, None)
 
     async def repeat(self, connection: BrokerConnection, what: Declaration) -> bool:
-        """Send a declaration again, and return True. Return False if the client has removed it."""
+        """Send a declaration to the broker again, and return True.
+
+        Return False, and send nothing, if the client has since deleted or unbound what it declared.
+        """
         if what is _KEY_RECORD:
             await self._register(connection)
         elif not self.wants(what):

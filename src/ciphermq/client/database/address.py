@@ -167,7 +167,8 @@ def _of_url(text: str, *, alchemy: bool = False) -> dict[str, str]:
     settings = {name: unquote(url[name] or "") for name in ("user", "password", "dbname")}
     hosts = url["hosts"].split(",")
     pairs = [pair.partition("=") for pair in (url["query"] or "").split("&") if pair]
-    # SQLAlchemy repeats `host=name:port`, and writes a space as a plus.
+    # A URL from SQLAlchemy writes a space as a plus. It may also list several hosts by repeating
+    # `host=name:port` in its query.
     spaces = alchemy or "+" in text.partition(":")[0]
     given = [(name, unquote(raw.replace("+", " ") if spaces else raw)) for name, _, raw in pairs]
     if named := [value for name, value in given if name == "host"]:

@@ -237,7 +237,11 @@ class _ExplainedErrors:
     """
 
     def __init__(self, tables: TableSet, *, committing: bool = False, hooks: bool = True) -> None:
-        """`hooks` is whether the application's commit hooks may run in the block."""
+        """Create the context manager for errors about `tables`.
+
+        `committing` says that the block commits a transaction. `hooks` says whether the
+        application's commit hooks may run in the block.
+        """
         self._tables = tables
         self._committing = committing
         self._hooks = hooks
@@ -252,9 +256,9 @@ class _ExplainedErrors:
         state = failures.sqlstate(error)
         if state == _NO_CURSOR or (committing and state == _FAILED):
             raise guard.broken() from error
-        # Some errors keep their class, because the application catches them: a conflict, after
-        # which it repeats the transaction, and the failure of a deferred constraint or a commit
-        # hook.
+        # Some errors are not translated, because the application catches them by their class. These
+        # are a serialisation failure or deadlock, after which the application repeats the
+        # transaction, and the failure of a deferred constraint or of a commit hook.
         of_socket = isinstance(error, OSError) and not (committing and self._hooks)
         of_driver = of_socket or failures.library(error) is not None
         is_conflict = state in failures.CONFLICTS
@@ -285,9 +289,10 @@ class _Guarding:
             self._hooks = guard_hooks.install(self._driver.raw(), self.guard)
 
     def open(self) -> list[str]:
-        """Install the hooks if that is still to be done, and return the guard's opening statements
-        that the caller must run. None are returned if the hooks add them to the library's
-        ``BEGIN``.
+        """Return the guard's opening statements that the caller must run after ``BEGIN``.
+
+        The list is empty if the hooks send those statements together with the library's ``BEGIN``.
+        This method also installs the hooks on the driver's connection, unless that was done.
         """
         if self._hooks is not None:
             if self._hooks.joins_commands:
@@ -313,7 +318,8 @@ class _Guarding:
         self.guard.may_commit = True
         if self._hooks.joins_commands:
             return []
-        self.guard.is_off = True  # the hooks won't see the commit
+        # These hooks can't see the library's commit, so turn the guard off now, before that commit.
+        self.guard.is_off = True
         return self.guard.closing
 
     def check_committed(self, tables: TableSet) -> None:

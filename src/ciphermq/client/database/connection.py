@@ -243,8 +243,8 @@ class _DatabaseSession:
         They are unnamed, so the server keeps nothing and gets the text each time.
         """
         self._reads_directly = False
-        """Whether a read-only query may be sent without ``BEGIN``, and so without the settings that
-        each of our transactions makes.
+        """Whether a read-only query may be sent on its own, outside a transaction. It then runs
+        without the settings that we apply at the start of each of our transactions.
         """
         self._checked = False
         self._lock = asyncio.Lock()
@@ -276,7 +276,8 @@ class _DatabaseSession:
         return not (self.is_reserved or self._connection is None or self._lock.locked())
 
     def _release(self) -> bool:
-        """Close the connection if it is idle and not reserved, and return whether that is the case.
+        """Close the connection if it is idle and not reserved. Return whether it will be closed.
+
         Any thread may call this method.
         """
         if is_spare := self._process == os.getpid() and self._is_spare():
@@ -419,8 +420,10 @@ class _DatabaseSession:
         return (
             "BEGIN ISOLATION LEVEL READ COMMITTED;"
             f" SELECT set_config('statement_timeout', '{most}', true),"
-            # JIT compilation takes longer than any of our statements. It stays off for the session,
-            # for the reads outside a transaction, unless a pooler shares the session.
+            # JIT compilation takes longer than any of our statements, so turn it off. The setting
+            # lasts for the whole session, so that it also covers our reads outside a transaction.
+            # Behind a pooler, which shares the session with others, it lasts only for this
+            # transaction.
             f" set_config('jit', 'off', {self.has_pooler}),"
             f" set_config('idle_in_transaction_session_timeout', '{most}', true), {DURABLE}"
         )

@@ -218,7 +218,7 @@ class _DjangoDriver(BlockingDriver):
     def watch_commit(self) -> Callable[[], bool]:
         calls: list[bool] = []
         # Inside Django's `TestCase`, our block is not the outermost one, and nothing is committed.
-        # We add no hook there, because the test may count the hooks.
+        # We register no `on_commit` callback there, because the test may count such callbacks.
         if self.is_outermost():
             self._connection.on_commit(lambda: calls.append(True))
         return lambda: bool(calls)
@@ -284,7 +284,8 @@ class _AlchemyDriver(BlockingDriver):
         return block
 
     def is_returned(self) -> bool:
-        # A session has no `closed`, and returns its connection to the pool at any rollback.
+        # SQLAlchemy's `Session` has no attribute `closed`, and returns its connection to the pool
+        # at any rollback. So for a session, assume that it has done so.
         return bool(getattr(self._connection, "closed", True))
 
     def raw(self) -> Any:
@@ -425,8 +426,8 @@ def driver_of(connection: Any, prepare: bool = False) -> BlockingDriver | AsyncD
     if (known := _DRIVERS.get(type(connection))) is not None:
         return known(connection, prepare)
     driver = _recognise(connection, prepare)
-    # Cache the driver by class only for plain connections. The class doesn't show what is behind a
-    # proxy, Django's connection or a scoped session.
+    # Cache the driver by the connection's class, but only for plain connections. For a proxy,
+    # Django's connection or a scoped session, the class doesn't show which connection is behind it.
     if not driver.LENDS and failures.unwrapped(connection) is connection:
         _DRIVERS[type(connection)] = type(driver)
     return driver

@@ -67,8 +67,9 @@ def _connect_args(engine: Any) -> dict[str, Any] | None:
 def _makes_new_connections(engine: Any) -> bool:
     """Return whether it is safe to call the engine's `creator` for a connection of our own.
 
-    A `StaticPool`'s creator may return a connection that is in use. An asynchronous `NullPool`'s
-    creator may borrow from a pool in the application's event loop.
+    The `creator` is the function with which the engine's pool opens a connection. A `StaticPool`'s
+    creator may return a connection that is in use. An asynchronous `NullPool`'s creator may borrow
+    from a pool in the application's event loop.
     """
     pools = import_module("sqlalchemy.pool")
     if isinstance(engine.pool, pools.NullPool):
@@ -111,7 +112,8 @@ def _arguments_of(connection: Any) -> dict[str, Any] | None:
         return None
     info = connection.info
     found = dict(info.get_parameters() if library == "psycopg" else info.dsn_parameters)
-    found.pop("service", None)  # the service's settings are already in `found`
+    # libpq has already copied the settings of the service file into `found`.
+    found.pop("service", None)
     # psycopg adds the IP address that it has resolved. Drop that address where possible, because
     # TLS needs the host name for verification and routing.
     if found.get("sslmode") == "verify-full" or _resolves_to(info.host, found.get("hostaddr")):

@@ -109,7 +109,7 @@ def is_temporary(error: BaseException) -> bool:
 
 
 def _ends_session(error: BaseException) -> bool:
-    """Whether the server has closed the connection for an unknown reason."""
+    """Return whether the server has ended the session with a fatal error of no specific code."""
     error = original(error)
     fields = getattr(error, "diag", error)
     names = ("severity_nonlocalized", "severity_en", "severity")

@@ -100,8 +100,10 @@ class JoinedWrite(NamedTuple):
 
 
 class PooledSession:
-    """The statements and the state that our pool adds to the transactions of one connection. The
-    connection has this object as its attribute ``ciphermq_session``.
+    """What a service's own connection pool adds to the transactions of one of its connections.
+
+    That is the extra statements at the start and end of each transaction, and the session's state.
+    The connection has this object as its attribute ``ciphermq_session``.
     """
 
     def __init__(self, settings: str, reset: str, *, may_join: bool) -> None:
@@ -110,14 +112,14 @@ class PooledSession:
         self.reset = reset
         """Statements that follow ``COMMIT`` or ``ROLLBACK``."""
         self.has_begun = False
-        """Whether the server has answered the ``BEGIN`` of the code that has now borrowed the
-        connection.
+        """Whether the connection's current borrower has begun a transaction, and the server has
+        answered its ``BEGIN``.
         """
         self.is_reset = True
         self.may_join = may_join
         """Whether a `JoinedWrite` may be sent on this connection."""
         self.has_prepared = False
-        """Whether the session has the prepared statement of the `JoinedWrite`."""
+        """Whether the statement of the `JoinedWrite` has already been prepared in this session."""
 
 
 class TransactionGuard:
@@ -177,7 +179,8 @@ class TransactionGuard:
         ``BEGIN`` or ``COMMIT``. Return None if the command is to be sent unchanged.
         """
         if command == "DEALLOCATE ALL" and self.session is not None:
-            self.session.has_prepared = False  # psycopg sends this command after each rollback
+            # The command deletes our prepared statement too. psycopg sends it after each rollback.
+            self.session.has_prepared = False
         if not self._applies(in_transaction):
             return None
         if command.startswith("BEGIN"):
@@ -199,7 +202,9 @@ class TransactionGuard:
             self._joined = None
         if session is None:
             return "; ".join([command, *self.opening])
-        session.is_reset = False  # so that the pool closes the connection if this script fails
+        # Mark the session as not reset, so that the pool closes the connection if this script
+        # fails.
+        session.is_reset = False
         statements = [command, session.settings, *self.opening]
         if self._joined is not None:
             if not session.has_prepared:
@@ -209,13 +214,13 @@ class TransactionGuard:
         return "; ".join(statements)
 
     def give_up_joining(self) -> bool:
-        """Stop sending writes together with ``BEGIN`` on this connection, after a script has
-        failed.
+        """After a script for ``BEGIN`` has failed, stop adding writes to such scripts.
 
-        Returns whether that script had a joined write, in which case the caller must repeat the
-        command without it. The write may have failed because the application has deallocated the
-        prepared statement. Any other permanent error will occur again in the ordinary statements,
-        whose caller can explain it.
+        Returns whether the failed script included a write (a `JoinedWrite`). If so, the caller must
+        repeat ``BEGIN``, which is then sent without the write. The write may have failed because
+        the application has deallocated the prepared statement. If it had another permanent cause,
+        the error recurs when the write is made as an ordinary statement, and is explained to the
+        user there.
         """
         if self._joined is None or self.session is None or self.has_begun:
             return False

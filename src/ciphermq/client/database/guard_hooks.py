@@ -82,8 +82,10 @@ def observe(connection: Any, observer: Callable[[str], None]) -> bool:
 
 
 def announce(connection: Any, sql: str) -> None:
-    """Tell the observer about the next statement of a psycopg cursor that the hooks can't see,
-    because it doesn't come from the connection's `cursor_factory`.
+    """Tell the connection's observer (see `observe`) about a statement that is about to run.
+
+    This is for a psycopg cursor that was not made by the connection's `cursor_factory`. The hooks
+    can't see the statements of such a cursor by themselves.
     """
     hooks = _installed.get(id(failures.unwrapped(connection)))
     if hooks is not None and hooks.observer is not None:
@@ -101,7 +103,7 @@ class Hooks:
         self.guard = guard
         self.observer: Callable[[str], None] | None = None
         self._is_observed = False
-        """Whether the observer has seen the statement that is about to start."""
+        """Whether the statement that is about to start has already been passed to `observer`."""
 
     def in_transaction(self) -> bool:
         """Return False if the connection is known to have no open transaction."""
@@ -233,7 +235,8 @@ class _PsycopgHooks(_CursorHooks):
         outcome = yield from self._run(script)
         if isinstance(outcome, Exception):
             if not connection.closed and self.in_transaction():
-                # The library assumes that the failed command has left no open transaction.
+                # Our script has failed and left a transaction open. Roll back, because psycopg
+                # assumes that a failed command leaves none open.
                 yield from self._run("ROLLBACK")
             if not failures.is_temporary(outcome) and self.guard.give_up_joining():
                 return (yield from self._exec_command(command, *args, **kwargs))
@@ -331,7 +334,8 @@ class _AsyncpgHooks(Hooks):
             if not failures.sqlstate(error):
                 raise
             if self.in_transaction():
-                # The library assumes that the failed command has left no open transaction.
+                # Our script has failed and left a transaction open. Roll back, because asyncpg
+                # assumes that a failed command leaves none open.
                 with suppress(Exception):
                     await self._protocol.query("ROLLBACK", timeout)
             if not failures.is_temporary(error) and self.guard.give_up_joining():

@@ -12,8 +12,9 @@ import re
 from typing import Final
 
 _EXPENSIVE: Final = "0 IN (SELECT count(*) FROM pg_catalog.generate_series(1, 4000000))"
-"""A condition that the planner estimates at a cost of 50,000. That is half of the default
-`jit_above_cost`, so it triggers no compilation even if the index has been dropped.
+"""An SQL condition that makes a query plan look expensive: the planner estimates its cost at
+50,000. That is only half of the default `jit_above_cost`. So even a plan that must include the
+condition, for example because the preferred index was dropped, triggers no JIT compilation.
 """
 
 _HINT: Final = re.compile(
@@ -26,9 +27,10 @@ def in_index(predicate: str) -> str:
     """Return `predicate` in a form that steers the planner to the partial index with that
     predicate.
 
-    The predicate is repeated, with an alternative that looks expensive but never runs. The planner
-    drops each condition that the chosen index implies, so only the other plans are charged for the
-    alternative. The hint has no effect on the table that a statement changes or locks.
+    The result adds ``AND (predicate OR X)``, where X looks expensive but never runs. The planner
+    drops each condition that the chosen index implies. So a plan with that index loses X, while all
+    other plans are charged for it. The hint doesn't work for the table that a statement updates,
+    deletes from or locks.
     """
     return f"{predicate} AND ({predicate} OR {_EXPENSIVE})"
 
@@ -52,7 +54,8 @@ def and_among(column: str, array: str) -> str:
 def of_hidden_length(array: str, element: str) -> str:
     """Return the parameter `array` in a form that the planner assumes to be short, for `and_among`.
 
-    Without statistics, a few hundred elements would seem to match the whole table.
+    If the planner saw an array of a few hundred elements, and had no statistics, it would expect
+    them to match the whole table, and read all of it.
     """
     return f"(SELECT {array}::{element}[])::{element}[]"
 
@@ -70,8 +73,10 @@ def in_range(column: str, *, above: str = str(-(1 << 62)), below: str = str(1 <<
 def first_rows(select: str, order: str, count: int) -> str:
     """Return a query for the first `count` rows of `select`, in an `order` that an index provides.
 
-    The planner may sort all rows if it expects no more than the limit, so the inner limit is hidden
-    from it. The outer limit keeps the estimate below `jit_above_cost`.
+    The query has the limit twice. The inner limit is a subquery, whose value the planner can't see.
+    If the planner saw it, and expected no more rows than that, it might sort all rows instead of
+    using the index. The outer limit is a plain number, which keeps the estimated cost below
+    `jit_above_cost`.
     """
     inner = f"{select} ORDER BY {order} LIMIT (SELECT {count:d})"
     return f"SELECT * FROM ({inner}) page ORDER BY {order} LIMIT {count:d}"  # noqa: S608

@@ -70,13 +70,16 @@ class SessionInfo(NamedTuple):
     them after the login.
     """
     inherits_options: bool
-    """Whether server options, such as a search path, come from outside the address."""
+    """Whether server options, such as a search path, come from somewhere other than the address
+    itself, for example from an environment variable or an SQLAlchemy engine.
+    """
     poolers_settings: list[str]
-    """Statements that repeat the session settings made by a pooler, for example in
-    `connect_query`."""
+    """The statements that restore a pooler's own session settings after the session was reset.
+    PgBouncer's `connect_query` is one source of such settings.
+    """
     dropped_schema: str
-    """The schema that the address has requested, if the session lacks that search path and uses the
-    tables of another schema. That happens when a pooler drops the option. Otherwise this is empty.
+    """If a pooler has dropped the search path that the address requests, so that the session uses
+    the tables of another schema, this is the requested schema. Otherwise it is empty.
     """
 
 
@@ -246,8 +249,8 @@ class DatabaseLogin:
     async def _completed(self, tables: TableSet) -> tuple[DatabaseAddress, dict[str, str]]:
         """Return the full address, and the role and search path to set.
 
-        The service file and the engine are consulted at each login, because either may have a new
-        password.
+        libpq's service file and SQLAlchemy's engine are consulted at each login, because either may
+        have a new password.
         """
         given = self._given()
         if given.engine is None:

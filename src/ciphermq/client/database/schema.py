@@ -35,8 +35,8 @@ IF to_regclass(quote_ident(current_schema()) || '.{entries}') IS NULL
 END IF"""
 
 _USED_FOR: Final = "CipherMQ uses these tables in place of the schema "
-"""The beginning of the SQL comment that `note_used_for` puts on the schema-version table. The name
-of the schema follows.
+"""The beginning of an SQL comment that `note_used_for` puts on the table of schema versions. The
+comment ends with the name of the schema that the address had requested.
 """
 
 
@@ -44,8 +44,8 @@ class TableOwner(Protocol):
     """The identity that uses a set of tables."""
 
     entries: str
-    """The name of the table whose rows the identity would no longer see if it got a new set of
-    tables.
+    """The name of the table that holds the identity's data. If it has rows, a new, empty set of
+    tables must not hide it.
     """
 
     def is_foreign(self, schema: str) -> Operation[bool]:
@@ -69,9 +69,9 @@ class TableSet:
         """Define the tables by one script for each version, oldest first.
 
         In a script, each statement ends with a semicolon at the end of a line. `failure` is the
-        class of all errors about these tables. `entries` names a table. If that table has rows in a
-        later schema of the search path, a migration refuses to hide it by creating a new one in the
-        first schema.
+        class of all errors about these tables. `entries` names the table that holds the data. If it
+        exists with rows in a later schema of the search path, a migration refuses to create a new
+        one in the first schema, because that would hide those rows.
         """
         self.name = name
         self.version = len(scripts)
@@ -138,7 +138,9 @@ class TableSet:
             yield from self._check_none_used_instead()
             yield from _warn_of_old_alembic()
         ((path,),) = yield Sql("SELECT current_setting('search_path')")
-        if later:  # Create an upgrade's new tables in the schema of the existing tables
+        if later:
+            # The existing tables are in a later schema of the search path. An upgrade must create
+            # its new tables beside them.
             yield Sql("SELECT set_config('search_path', $1::text, true)", schema)
         for statement in self._statements(found):
             yield Sql(statement)
@@ -148,11 +150,11 @@ class TableSet:
             yield from self._owner.created()
 
     def note_used_for(self, dropped: str) -> Operation[None]:
-        """Record that these tables are used instead of the schema `dropped`, which a pooler
-        ignored.
+        """Record that these tables are in use instead of tables in the schema `dropped`.
 
-        A later session that does get that schema, for example without the pooler, then refuses to
-        create a second set of tables.
+        The address has requested that schema, but a pooler has dropped the request. A later session
+        may get the requested schema, for example without the pooler. It then finds this record, and
+        refuses to create a second set of tables.
         """
         schema, _ = yield from self._schema()
         rows = yield Sql(

@@ -91,8 +91,9 @@ class SessionCheck:
     ) -> Operation[str]:
         """Raise a permanent error if the session has the wrong role or schema.
 
-        `local` has the settings that each transaction changes. Returns the requested schema if the
-        tables of another schema are used instead, and otherwise empty text.
+        `local` has the settings that each of our transactions sets for itself. If the session lacks
+        the requested schema, but can safely use the tables of another one, this returns the
+        requested schema's name. Otherwise it returns empty text.
         """
         if actual.server_encoding not in ("UTF8", "SQL_ASCII"):
             self._warn(
@@ -159,7 +160,9 @@ class SessionCheck:
         found = _first(present, with_these)
         if expected or found:
             is_safe = expected in ("", found)
-        else:  # These tables don't exist yet, and must be created beside our other tables
+        else:
+            # The tables don't exist yet. If our other set of tables (the Inbox's or the Outbox's)
+            # does exist, the new ones must be created beside it, or in the requested schema.
             home = _first(wanted, with_any) or _first(present, with_any)
             is_safe = not home or _first(present, existing) in (_first(wanted, existing), home)
         path = ", ".join(map(_quoted, wanted))

@@ -36,7 +36,7 @@ _IGNORED: Final = frozenset(
         "max_cacheable_statement_size", "max_cached_statement_lifetime",
         "prepared_statement_cache_size", "prepared_statement_name_func", "record_class",
         "statement_cache_size", "timeout",
-        # hints for Prisma and node-postgres in the URLs of Supabase, Vercel and Neon
+        # options for Prisma and node-postgres, which Supabase, Vercel and Neon put into their URLs
         "connection_limit", "pgbouncer", "pool_timeout", "socket_timeout", "supa", "uselibpqcompat",
         "workaround",
     }

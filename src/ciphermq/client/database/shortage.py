@@ -64,9 +64,10 @@ class ConnectionShortage:
             self._release()
 
     def on_refusal(self, release: Callable[[], bool]) -> None:
-        """Register a bound method to be called after each refused login, while its object lives.
+        """Register `release`, to be called when a login seems to have met the connection limit.
 
-        The method must not block, and must return whether it closes a connection.
+        `release` must be a bound method, and stays registered only while its object lives. It may
+        close an idle connection, must return whether it does so, and must not block.
         """
         self._holders.add(WeakMethod(release, self._holders.discard))
 

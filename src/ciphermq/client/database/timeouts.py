@@ -26,13 +26,15 @@ def milliseconds(timeout: float) -> int:
 
 @lru_cache(maxsize=256)
 def raising_columns(timeout_ms: int | str) -> str:
-    """Return result columns that raise each limit that is on and below `timeout_ms`, which is a
-    number or an integer parameter such as ``$1``.
+    """Return ``SELECT`` columns that extend the server's time limits for this transaction.
+
+    Each limit that is enabled and shorter than `timeout_ms` is raised to a little more than that.
+    `timeout_ms` is a number, or an integer parameter such as ``$1``.
     """
     raised = f"({timeout_ms} + {_MARGIN_MS})::text"
     is_too_short = f"::interval BETWEEN '1 ms' AND ({timeout_ms} - 1) * interval '1 ms'"
-    # `transaction_timeout` exists since PostgreSQL 17. Its running timer ignores a new value, so we
-    # stop the timer with 0 first.
+    # `transaction_timeout` exists since PostgreSQL 17. Once the transaction has begun, its timer
+    # ignores a new value. So we set the value to 0 first, which stops the timer.
     return f"""
         CASE WHEN current_setting('idle_in_transaction_session_timeout'){is_too_short}
             THEN set_config('idle_in_transaction_session_timeout', {raised}, true) END,

@@ -152,7 +152,8 @@ class IdentityDirectory:
         try:
             found = self.state.stat()
         except (FileNotFoundError, NotADirectoryError):
-            # There is nothing to read. If it can't be created, the first write reports why.
+            # A missing state directory has nothing to check. If it can't be created either, the
+            # first write reports why.
             return
         except OSError as error:
             # The directory may hold pinned keys of other clients. If we treated it as empty, we
@@ -162,7 +163,7 @@ class IdentityDirectory:
                 f"user a place of its own in {STATE_VARIABLE}"
             ) from error
         # In a shared place such as /var/tmp, another user could have created the directory, and
-        # pinned false keys of other clients in it.
+        # written a trust file there that makes us trust false keys for other clients.
         if found.st_uid != os.geteuid() or found.st_mode & stat.S_IWOTH:
             raise IdentityError(
                 f"the state directory {self.state} belongs to another user, or everybody can write "

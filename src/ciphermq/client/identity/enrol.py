@@ -373,7 +373,11 @@ def install_certificate(
 def _with_schedule(
     settings: IdentitySettings, rotation: RotationSettings | None
 ) -> IdentitySettings:
-    """Add a key rotation schedule, unless the identity has one or decrypts with a token."""
+    """Return `settings` with the key rotation schedule `rotation` added.
+
+    They are returned unchanged if they already have a schedule, or if the identity's decryption
+    keys are on a hardware token.
+    """
     if settings.rotation is not None or settings.custody == files.PKCS11:
         return settings
     return msgspec.structs.replace(settings, rotation=rotation)
@@ -570,7 +574,8 @@ def certificate_request(
     builder = x509.CertificateSigningRequestBuilder().subject_name(subject)
     if tls_key is None:
         return builder.sign(key, hashes.SHA256()).public_bytes(Encoding.PEM)
-    # The first request names the TLS key, so the signing key's signature vouches for that key.
+    # The first request, which `key` signs, includes the digest of the TLS key. That signature
+    # thereby vouches for the TLS key too.
     named = key_digest(tls_key.public_key()).encode()
     first = builder.add_attribute(names.COMPANION, named).sign(key, hashes.SHA256())
     second = builder.sign(tls_key, hashes.SHA256())

@@ -175,7 +175,10 @@ class RotationSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     @property
     def record_days(self) -> int:
-        """A key's age in days when its last key record expires, and senders stop using it."""
+        """A decryption key's age in days when its last key record expires.
+
+        From then on, senders no longer encrypt to that key.
+        """
         return self.every_days + self.offline_days
 
     @property
@@ -206,7 +209,9 @@ class IdentitySettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     name: str
     url: str
-    """The broker's address, ``cmq://host:port``; empty until the certificate is here."""
+    """The broker's address, ``cmq://host:port``. It is empty in a new identity that still waits for
+    its certificate.
+    """
     server_name: str = ""
     """The name that the broker's certificate must have, or empty for the host in `url`."""
     suite: str = DEFAULT_SUITE.name

@@ -259,7 +259,8 @@ class Identity:
         """
         changed = verifier.merge(self.directory.set_aside_crls(), clock.now_ms())
         if changed and {crl.der for crl in verifier.revocation_lists} != on_disk[1]:
-            # One of those CRLs has now come into use, but could not be stored as the current CRL.
+            # A CRL that was stored as unused has now come into use, but the file of current CRLs
+            # could not be updated.
             self._outdated = on_disk
         return changed
 

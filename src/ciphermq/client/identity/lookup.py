@@ -70,15 +70,15 @@ def _how_to_make(selector: str, home: Path) -> str:
 
 
 def find_for_client(selector: str | None, home: Path | None) -> Path:
-    """Like `find`, but a name may also select the identity that ``CIPHERMQ_IDENTITY`` gives.
+    """Like `find`, but also look for the named identity at the path in ``CIPHERMQ_IDENTITY``.
 
     This lets a program that names its identity also run in production, where the identity is a
     mounted directory.
 
     `home` is the deployment directory that the user has named, or None for the default one in the
-    current directory. Development leaves a deployment with its own identities there, and a
-    Dockerfile's ``COPY . .`` carries it into production. So the environment variable takes
-    precedence over the default deployment, but not over one that the user has named.
+    current directory. A developer's test deployment, with its identities, is often in that default
+    place, and a Dockerfile's ``COPY . .`` carries it into production. So the environment variable
+    takes precedence over the default deployment, but not over one that the user has named.
     """
     if home is None:
         home = Path() if Path("ca").is_dir() else Path("ciphermq")

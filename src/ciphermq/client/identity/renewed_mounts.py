@@ -31,7 +31,8 @@ def _may_have_certificate(directory: Path) -> bool:
     try:
         return any((directory / name).is_file() for name in _CERTIFICATES)
     except OSError:
-        # Keep the directory, so that `update` reports the error and the others are still updated.
+        # The directory can't be read. List it anyway, so that `update` reports the error for it
+        # while the other directories are still updated.
         return directory.name != "lost+found"
 
 
@@ -53,16 +54,17 @@ def update(directory: Path, authority: CaDirectory, *, doubts_clock: bool = Fals
                 certificate_file.replace(path, newest)
                 written.append(path)
             elif dates.has_begun(newest, now_ms()) and not dates.has_begun(present, now_ms()):
-                # The mount's certificate is not valid yet: either it was issued while the clocks
-                # were ahead, or our clock is behind. We only add `newest` as a fallback, and the
-                # process that uses the mount chooses by its own clock. Otherwise a broker could
-                # bring an older certificate back by confirming our wrong time.
+                # The certificate in this directory is later than `newest`, but is not valid yet.
+                # Either it was issued while the clocks were ahead, or our clock is behind. We only
+                # add `newest` as a fallback, and the process that mounts the directory chooses by
+                # its own clock. If we replaced the certificate, a broker could bring the older one
+                # back by confirming our wrong time.
                 written += certificate_file.set_former(path, newest)
         stored = files.read_crls(directory) if found else ()
         before = files.crls_of(directory, authority.certificate)
-        # The directory gets only one CRL of this CA, so writing the CA's CRL replaces the old one.
-        # We do that only if the CA's CRL is the better of the two, and lacks none of the
-        # revocations that would apply after merging them.
+        # The directory holds only one CRL of this CA, so writing the new `crl` replaces the old
+        # one. We do that only if merging the two would yield `crl` itself, with no extra revocation
+        # from the old CRL.
         (merged,) = crl_merge.merge([crl], before, now_ms())
         is_whole = (merged.der, merged.serials) == (crl.der, crl.serials)
         is_new = found and crl.der not in stored and is_whole

@@ -52,8 +52,9 @@ _MAX_DERIVED_DAYS: Final = limits.CA_LIFETIME // limits.DAY
 following it would keep the process busy for minutes.
 """
 _DAYS_AHEAD: Final = 400
-"""How many days into the future to search for the key that another copy of this identity has
-registered. A copy whose clock was a year ahead may have deleted all keys before that one.
+"""How many days into the future to search for a daily key that another copy of this identity has
+registered with the broker. If that copy's clock was a year ahead, it may have deleted all keys
+before that one.
 """
 _RECORD_GRACE_MS: Final = 2 * 3_600_000
 """Extra lifetime for a key record. A client notices that the next key is due only at its hourly
@@ -120,7 +121,7 @@ class ScheduledKeys(SealingKeys):
     # --- the keys in memory ---------------------------------------------------------------------
 
     def reload(self) -> None:
-        """Update the keys to the current date and to the changes of other processes.
+        """Bring the keys in memory up to date with today's date and other processes' changes.
 
         This derives the key of every day, not only of the days on which this schedule changes keys.
         A copy of the identity with another schedule may have registered any of those keys.
@@ -198,8 +199,9 @@ class ScheduledKeys(SealingKeys):
     def _forget_deleted(self, held: tuple[HeldSeed, ...]) -> None:
         """Remove deleted keys from the keyring.
 
-        Another thread may have read newer seeds than `held`, so a key is removed only if it is
-        known to be deleted.
+        `held` has the seeds (the secrets from which daily keys are derived) that the caller has
+        read. Another thread may already have read newer seeds, and derived keys from them. So a
+        derived key is removed only if it is older than what `held` can yield.
         """
         first_days = {each.made_ms: each.seed.day for each in held}
         for seed, key in list(self._derived.items()):
@@ -266,8 +268,9 @@ class ScheduledKeys(SealingKeys):
     def check_new_seed(self, certificate: x509.Certificate) -> None:
         """Raise `IdentityError` if the certificate has a new key, but the seed is unchanged.
 
-        The comparison is with the time of the last key record. Whoever has stolen the former
-        certificate key may have the seed too, and could derive all later decryption keys from it.
+        The seed is the secret from which the decryption keys are derived. "New" and "unchanged" are
+        relative to the last key record that was signed. Whoever has stolen the former certificate
+        key may have the seed too, and could derive all later decryption keys from it.
         """
         if (last := self.last_record()) is None:
             return
@@ -298,10 +301,10 @@ class ScheduledKeys(SealingKeys):
         if known.key_id in self.keyring:
             theirs, mine = self._find(known.key_id), self._find(ours.key_id)
             return theirs is not None and (mine is None or theirs[1:] > mine[1:])
-        # The broker's key is unknown here, so another copy of the identity may have made a new
-        # seed. We compare the record's date with our seed's, and not the records' versions.
-        # Otherwise, at its next rotation, this copy would register a key from the replaced seed,
-        # which a thief may have.
+        # The key in the broker's record is unknown here, so it may come from a new seed that
+        # another copy of the identity has made. The broker's record gives way to ours only if it is
+        # older than our seed. Comparing the records' versions would not do: at its next rotation,
+        # this copy would then register a key from the replaced seed, which a thief may have.
         present = self._seeds.held[-1]
         if known.not_before_ms < max(present.made_ms, present.seed.day * DAY_MS):
             return False
@@ -338,8 +341,9 @@ class ScheduledKeys(SealingKeys):
     def oldest_day(self) -> int:
         """The day of the oldest key, whether derived or in a key file.
 
-        Key files count because the first seed is derived from one. Whoever has that file can
-        compute all keys of that seed, even the deleted ones.
+        Key files from before the rotation schedule count too, because the first seed (the secret
+        that yields the daily keys) was derived from such a file. Whoever has that file can compute
+        all keys of that seed, even the deleted ones.
         """
         return min([self.first_day, *self._file_days])
 

@@ -66,7 +66,7 @@ class SealingKeysState(msgspec.Struct, forbid_unknown_fields=True):
     current: _KeyId
     """The id of the key in use."""
     version: Annotated[int, msgspec.Meta(ge=0)] = 0
-    """The version of the last record."""
+    """The version of the last key record that was signed."""
     ends_ms: dict[_KeyId, int] = {}
     """For each key, the time until which honest senders may seal to it.
 
@@ -154,7 +154,7 @@ class SealingKeys:
         return key_id in self.keyring
 
     def last_record(self) -> bytes | None:
-        """Return the newest record that was made, or None when none was."""
+        """Return the newest key record that this identity has signed, or None if there is none."""
         return read_record(self.directory, self._mounted())
 
     def _state(self) -> SealingKeysState:

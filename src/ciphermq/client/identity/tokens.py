@@ -171,10 +171,11 @@ class TokenPlan:
         )
 
 
-# Whether a passphrase or a token protects an identity, its key files are encrypted with a random
-# password. The functions below only change what encrypts (wraps) that password. The newly wrapped
-# password is on disk before the old one is deleted, and a key file that is not encrypted yet can
-# still be read. So a crash loses nothing, and running the same command again completes the change.
+# A protected identity's key files are encrypted with a random password, which is itself encrypted
+# by a passphrase or by a hardware token. The functions below only change what encrypts (wraps) that
+# password. The newly wrapped password is on disk before the old one is deleted, and a key file that
+# is not encrypted yet can still be read. So a crash loses nothing, and running the same command
+# again completes the change.
 
 
 def wrap_identity(

@@ -31,7 +31,7 @@ from ciphermq.protocol import ids
 T = TypeVar("T")
 
 ANY_KEY: Final = "0" * 64
-"""The digest that is stored, instead of a key's, for a client whose certificate key may change.
+"""A placeholder for the digest of a client's trusted certificate key, if that key may change.
 
 No key has this digest. So if the setting `dedicated_issuer`, which allows such changes, is turned
 off, the identity refuses that client until a person confirms the client's key.
@@ -78,9 +78,9 @@ class TrustFile:
     def __init__(self, path: Path) -> None:
         self.path = path
         self.follows_keys = False
-        """Whether another client's certificate key may change without confirmation. A key that a
-        person has confirmed still may not. If a client's key changes, its record versions must keep
-        rising.
+        """Whether another client's new certificate key is trusted without a person's confirmation.
+        Even then, a key that a person has confirmed can't be replaced that way, and the versions of
+        the client's records must keep rising from one key to the next.
         """
         self._lock = path.with_name(f"{path.name}.lock")
         self._latest: dict[str, KnownClient] = {}
@@ -166,12 +166,13 @@ class TrustFile:
         self._change(change)
 
     def _carry_versions(self, content: TrustContent, client: str, pin: str) -> bool:
-        """If `client` was allowed any key so far, tie its entry and its groups' entries to `pin`.
+        """Keep the record versions of a client that was allowed any key, and now gets a fixed one.
 
-        `pin` is the digest of the certificate key to trust from now on.
+        `pin` is the digest of the certificate key to trust from now on. It is put into the entries
+        of `client` and of its groups. Those entries keep their record versions, because a broker
+        could otherwise serve an older record.
 
-        Returns whether the entries were changed. They keep their record versions, because without
-        those a broker could serve an older record.
+        Returns False, and changes nothing, if `client` is unknown or is already tied to one key.
         """
         before = content.clients.get(client)
         if before is None or not self.allows(before, bytes.fromhex(ANY_KEY)):

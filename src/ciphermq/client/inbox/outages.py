@@ -89,7 +89,10 @@ class OutageProbe:
             # worked and may be wrong. The handler's error is then the only evidence.
             down = isinstance(answer, InboxError) and answer.temporary and self._own.has_connected
             return down or failures.is_database_failure(error)
-        if full:  # a connection or disk space may have become free just before the probe
+        if full:
+            # The handler's error says that the connection limit was reached or the disk was full.
+            # The probe has succeeded, but a connection or disk space may have become free just
+            # before it.
             return self._blame_outage(message_id)
         recovering = clock.source.monotonic() - self._own.interrupted_at < _RECOVERY
         return (

@@ -382,7 +382,7 @@ class PendingDelivery:
         """Do nothing, because the Inbox has already committed these messages as done."""
 
     def nack(self, bits: Bitmap, *, requeue: bool, reason: str, detail: str) -> None:
-        """Deliver these messages again later, or retain them for the operator."""
+        """Deliver these messages again later, or without `requeue`, store them as rejected."""
         if requeue:
             self.requeue_later(bits, delay=None, tried=True)
         else:

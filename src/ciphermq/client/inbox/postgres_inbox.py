@@ -173,8 +173,8 @@ class PostgresInbox(RemoteInbox):
     ) -> Iterator[C]:
         """Internal: do what `transaction` does, for a caller that reads the outcome from `work`.
 
-        With a service's `handler_timeout`, PostgreSQL lets the transaction last at least so long.
-        Yields `connection`, inside a transaction.
+        A service passes its `handler_timeout`, so that PostgreSQL's own timeouts don't end the
+        transaction sooner. Yields `connection`, inside a transaction.
         """
         application = self._application
         seq = tables.new_seq()

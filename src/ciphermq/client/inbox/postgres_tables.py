@@ -108,7 +108,7 @@ grouping.
 
 A sighting's `seq` is random, and higher than the numbers that older releases take from the column's
 sequence. We avoid that sequence because logical replication doesn't advance it. After a switch to
-the replica, it would repeat numbers that rows still have.
+the replica, the sequence would hand out numbers that existing rows already have.
 """
 _MARK_ONE: Final = """
     WITH sighted AS (
@@ -301,10 +301,13 @@ class Marks(NamedTuple):
     before_ms: int
     """Batches from before this time may have been pruned. It is 0 if there are no new entries."""
     with_others: set[bytes] | None
-    """The batch ids among the new entries that already had entries, or None if that is not
-    known."""
+    """The ids of the batches that got new entries now, and already had other entries. It is None if
+    that is not known.
+    """
     last_value: str | None
-    """The value of the last of `mark`'s `more_columns`, or None without those or new entries."""
+    """What the last SQL expression in `mark`'s argument `more_columns` has returned. It is None if
+    there were no such expressions, or if no entry was inserted.
+    """
 
 
 def mark(
@@ -362,8 +365,8 @@ def new_entry(origin: DeliveryInfo, bits: Bitmap, seq: int, timeout: float) -> J
     """Return a statement that marks one message as done, and can be sent along with ``BEGIN``.
 
     This works only for a single signed message at its first delivery. Otherwise return None, and
-    the caller must use `claim`. The write also raises PostgreSQL's limits on the transaction's
-    time to the handler's `timeout`.
+    the caller must use `claim`. The statement also extends PostgreSQL's timeouts for this
+    transaction, so that the handler can run for `timeout` seconds.
     """
     if bits.bit_count() != 1 or not origin.sender or not is_first_delivery(origin):
         return None
@@ -373,7 +376,8 @@ def new_entry(origin: DeliveryInfo, bits: Bitmap, seq: int, timeout: float) -> J
         if origin.sighting.queue != queue:
             return None
         sighting = seen_numbers.encode(sightings_of([(origin, bits)])[0])
-    # For a batch of several messages, the Inbox has already looked up the id before delivery.
+    # For a batch of several messages, the Inbox has checked before delivery that the sender has not
+    # reused the batch id. For a single message, this statement must check that.
     id_must_be_new = origin.count == 1
     execute = (
         f"EXECUTE ciphermq_new_entry ('{origin.batch_id.hex()}', '{origin.sender.encode().hex()}',"
@@ -425,7 +429,8 @@ def withdraw(work: Work, kept: Sequence[Sighting], seq: int, claimed: int) -> Op
     keys = [(*_key(origin, queue_of(origin)), bits.bit_length() - 1) for origin, bits in work]
     columns = map(list, zip(*keys, strict=True))
     rows = yield Sql(_WITHDRAW, *columns, work[0][0].queue, seq, seq + claimed)
-    # An entry that stays would be committed, and record a message as done that was never handled.
+    # Fail if some entry was not deleted. It would otherwise be committed, and record a message as
+    # done that was never handled.
     if len(rows) != len(work):
         raise TABLES.error("the inbox can't delete entries of its own transaction")
     if kept:

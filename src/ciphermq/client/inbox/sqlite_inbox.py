@@ -282,7 +282,8 @@ class Inbox(InboxBase):
                 batches += self._store_and_ack(list(some), teller)
                 continue
             # Look all batches up before filtering any, because filtering acks duplicates and starts
-            # to track the other messages. If a lookup fails, the caller passes all batches again.
+            # to track the other messages. If a lookup fails, the caller retries with all of the
+            # batches, so none of them may have been filtered yet.
             for arrival, known in [(each, self._look_up(each)) for each in some]:
                 batches += self._filter(arrival, known, teller)
         return batches

@@ -58,10 +58,10 @@ _FIRST: Final = f"""
     {pending.SCHEMA}
 """
 
-# The migration drops the old table instead of changing it. A program that knows only the old table
-# then stops, instead of repeating messages that this release has handled. The old table forgot
-# batches after 31 days, so the migration marks older batches as possibly forgotten. That cut-off
-# allows for a clock skew of `limits.CLOCK_SKEW`.
+# The migration to the second schema version drops the first version's table instead of changing it.
+# An older program that shares the file then stops with an error, instead of repeating messages that
+# this release has handled. The old table forgot batches after 31 days, so the migration marks older
+# batches as possibly forgotten. That cut-off allows for a clock skew of `limits.CLOCK_SKEW`.
 _SECOND: Final = """
     CREATE TABLE ciphermq_inbox_source (
         number INTEGER PRIMARY KEY,
@@ -114,9 +114,9 @@ _TOGETHER: Final = 10_000
 _SOURCES: Final = """
     SELECT number FROM ciphermq_inbox_source WHERE sender = ? AND queue IN (?, '')
 """
-"""Finds the numbers that stand for a sender and a queue in the other tables. There may be two,
-because entries from the first schema version have no queue. There is none before the sender's first
-batch. These numbers are never removed.
+"""Finds the number that stands for a pair of sender and queue in the other tables. The query may
+find a second number, because the first schema version recorded the sender without a queue. It finds
+none before the sender's first batch. These numbers are never removed.
 """
 _FIND: Final = """
     SELECT digest, x'', NULL FROM ciphermq_inbox_done
@@ -349,7 +349,10 @@ class InboxTables:
         return int(number or 0)
 
     def _source(self, origin: DeliveryInfo) -> int:
-        """Return the number of the batch's queue and sender, and assign one if they are new."""
+        """Return the number that stands for the batch's queue and sender in the other tables.
+
+        A new number is assigned if this pair has none yet.
+        """
         source = queue_of(origin), origin.sender or ""
         rows = self._store.ask(
             "SELECT number FROM ciphermq_inbox_source WHERE queue = ? AND sender = ?", source

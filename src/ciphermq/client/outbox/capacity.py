@@ -27,12 +27,13 @@ _COUNT_PARTS: Final = 16
 count found.
 """
 _ROWS_PER_MESSAGE: Final = 1000
-"""Even near the limit, a process may add one message for each 1000 rows that its last count had to
-read, before it counts again. This bounds the cost of counting.
+"""Counting a route's messages reads all of its rows. To bound that cost, a process may add one
+message for every 1000 rows that its last count has read before it counts again, even if the Outbox
+is nearly full.
 """
 _ROWS_PER_MS: Final = 200
-"""If a count finds the Outbox full, that result is reused for one millisecond for each 200 rows
-that the count had to read.
+"""If counting the messages finds the Outbox full, that result is cached, and for longer if the
+count was expensive: one millisecond for every 200 rows that it has read.
 """
 _MOST_ROUTES: Final = 10_000
 

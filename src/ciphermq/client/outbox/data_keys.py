@@ -184,7 +184,11 @@ class OpenedKeys:
         """The data key under which the relay re-encrypts rows."""
 
     def known(self, key_id: bytes) -> RowKey | None:
-        """Return the cached key, or None if it has not been verified against the current CRLs."""
+        """Return the cached data key with this id, or None if it is not cached.
+
+        The cache is emptied when the CRLs change, so that each key is verified against the new
+        ones.
+        """
         crls = self._identity.verifier.revocation_lists
         if crls is not self._crls or len(self._keys) > _MAX_CACHED_KEYS:
             self._keys, self._crls = {}, crls

@@ -21,9 +21,10 @@ from a backup.
 """
 
 RESENT: Final = "ciphermq: resent to "
-"""The prefix, before a receiver's name, of a time that `resend` stores. If a receipt from that
-receiver reports only batches from before this time (its `reached_ms` is lower), the receipt may be
-from before the receiver's restore.
+"""With a receiver's name appended, this is the name of a stored time: the end of the period that
+the last `resend` to that receiver has covered. `resend` follows a restore of the receiver's
+database. So a receipt that reports only batches from before this time (its `reached_ms` is lower)
+may report work that the restore has undone.
 """
 
 RESENT_AT: Final = RESENT + "{} at"
@@ -32,9 +33,9 @@ receiver's name.
 """
 
 RESENDING_SINCE: Final = "ciphermq: staged for "
-"""The prefix, before a receiver's name, under which an unfinished `resend` stores its `since`. If
-that call is interrupted, the next `resend` starts from this time, even if it was given a later one.
-Otherwise some lost messages would be left out.
+"""With a receiver's name appended, this is the name under which a running `resend` stores its
+argument `since`. If that call is interrupted, the next `resend` starts from the stored time, even
+if it was given a later one. Otherwise some lost messages would be left out.
 """
 
 RECOVERED: Final = "ciphermq: recovered in route {}"
@@ -61,7 +62,9 @@ batch. See the module `stalls`.
 """
 
 STALLED_UNTIL: Final = "ciphermq: stalled until"
-"""The name of the stored time after which the value of `STALLED_SINCE` no longer counts."""
+"""The name of the stored time at which a relay's report of a stall (`STALLED_SINCE`) expires,
+unless the relay renews the report.
+"""
 
 READER: Final = "ciphermq: reader "
 """The prefix of the names that record a receiver's certificate. The certificate's details don't fit

@@ -152,8 +152,8 @@ def routes_where(condition: str, *, or_none: str = "", oldest: str = "") -> Oper
     """
     by_age = f"FROM ciphermq_outbox_waiting w WHERE {oldest or condition}"
     such = f"FROM ciphermq_outbox_waiting w WHERE {condition}"
-    # The ORDER BY uses `>=`, because with `w.route = found.route` PostgreSQL may choose the primary
-    # key, and scan all the waiting rows of other routes.
+    # The subquery in the ORDER BY compares the route with `>=`. With `w.route = found.route`,
+    # PostgreSQL may choose the primary key, and scan all the waiting rows of other routes.
     rows = yield Sql(
         f"WITH RECURSIVE found (route) AS (SELECT (SELECT route {such} ORDER BY route LIMIT 1)"
         f" UNION ALL SELECT (SELECT w.route {such} AND w.route > found.route"
@@ -389,8 +389,9 @@ def cancel(
 
 
 _WAITING, _FAILED, _HOLD, _REJECTED = range(4)
-"""The kinds of row in which `cancel` can find a message. Waiting rows and failed entries show
-whether the message was sent, so they are processed first.
+"""The kinds of row in which `cancel` can find a message. `cancel` processes them in this order,
+because waiting rows and failed entries show whether the message was sent. A hold is an entry that
+only blocks an ordering key.
 """
 
 
@@ -510,8 +511,9 @@ def settle(
                 else:
                     yield from _owe_again(base, bits, where, now_ms)
             continue
-        # A rejected message can be sent again, but a cancelled one must not be. So a rejection of a
-        # cancelled message is recorded only if `resend` has brought the message back since.
+        # A receipt may reject a message that was cancelled after it was sent. Recording that
+        # rejection would let an operator send the message again, which a cancellation forbids. So
+        # it is recorded only if `resend` has put the message back since.
         rejectable = owed[base, number] if kind == "cancelled" else rejected
         bits = _bits(unsettled) & (rejected & rejectable | done)
         route = routes.get(number)
@@ -575,9 +577,10 @@ def _keep(rows: list[_AnsweredRow], redriven: list[bytes], now_ms: int) -> Opera
 def _keep_rejected(
     answered: list[_AnsweredRow], receipt_id: bytes, now_ms: int, *, are_kept: bool
 ) -> Operation[None]:
-    """Record the rejections among `answered`, and keep their payloads where that is required.
+    """Record which of the `answered` rows a receipt has rejected, and keep their payloads.
 
-    `are_kept` says whether the payloads of all these rows have already been stored.
+    `are_kept` says whether the payloads of all these rows have already been stored. If not, and no
+    service uses the Outbox, only the rows that block their ordering keys are recorded.
     """
     rows = [row for row in answered if row.is_rejected]
     if rows and not (are_kept or (yield from rejected_messages.is_of_service())):
@@ -616,9 +619,10 @@ def _is_after_restore(receipt: VerifiedReceipt, rows: Rows) -> bool:
 
 
 def _owe_again(base: bytes, bits: Bitmap, where: Destination, now_ms: int) -> Operation[None]:
-    """Resend rejected messages that a receipt reports as done, if that receipt can't be trusted.
+    """Resend messages that were rejected, and then reported as done by an untrusted receipt.
 
-    Such a receipt means that their dead letters were redriven, so the broker no longer has them.
+    The receipt is untrusted because it may be from before a restore of the receiver's database. It
+    still shows that the messages' dead letters were redriven, so the broker no longer has them.
     Messages whose payloads were not kept can't be resent. They are recorded as failed, because
     nothing else would show that they may be lost.
     """
@@ -668,12 +672,13 @@ def _replaceable(
 
 
 def _may_replace(stored: bytes, where: Destination, routes: Mapping[int, Route]) -> bool:
-    """Return whether a receipt from `where` and the `stored` one concern the same delivery.
+    """Return whether a "done" receipt from `where` may overrule the `stored` rejection receipt.
 
-    If a message went to several queues, one receiver's "done" must not hide another receiver's
-    rejection. But receivers that share a queue may answer for each other. The message's route is no
-    longer known, so a different receiver counts only if it is on every route of the receiver that
-    rejected the message.
+    `where` is a queue and a receiver. Both receipts must concern the same delivery: if a message
+    went to several queues, one receiver's "done" must not hide another receiver's rejection. But
+    receivers that share a queue may answer for each other. The Outbox no longer knows the route on
+    which it sent the message. So another receiver's "done" counts only if every route to the
+    rejecting receiver also leads to that other receiver.
     """
     try:
         said = parse_receipt(stored).record
@@ -736,7 +741,8 @@ def prune(before_ms: int) -> Operation[bool]:
     )
     until_ms = rows[0][0] + 1 if rows else before_ms
     tables = []
-    if (yield from kept_payloads.has_table()):  # even if the setting `keep_payloads` is now off
+    # Delete old kept payloads even if the setting `keep_payloads` has since been turned off.
+    if (yield from kept_payloads.has_table()):
         tables.append(kept_payloads.TABLE)
         if (yield from rejected_messages.has_tables()):
             tables.append(rejected_messages.TABLE)

@@ -94,7 +94,11 @@ class PollSchedule:
         return now + _TIMER_RESOLUTION < self._linger_until
 
     def is_busy(self, now: float) -> bool:
-        """Return whether more rows are likely soon, so saving results can wait for their commit."""
+        """Return whether more rows are likely to arrive soon.
+
+        If so, the relay delays saving confirmations and receipts, to save them in the commit that
+        stores the next batch.
+        """
         return now - self._sealed_at < OUTBOX_POLL
 
     def is_dense(self, now: float) -> bool:
@@ -102,7 +106,10 @@ class PollSchedule:
         return self._was_busy and self.is_busy(now)
 
     def expects_receipt(self, now: float) -> bool:
-        """Return whether a receipt is likely soon, so saving confirmations can wait for it."""
+        """Return whether a receipt is likely to arrive soon.
+
+        If so, the relay delays saving the broker's confirmations, to save both in one commit.
+        """
         return now < self._receipt_due
 
     def is_idle(self, now: float) -> bool:

@@ -57,12 +57,12 @@ REPLACE_BITS: Final = (
     " WHERE id = its_id AND receipt = its_receipt AND bits = its_bits AND done = 0"
     + and_among("id", "$2::bytea[]")
 )
-"""Replaces the bitmap that says which messages a stored receipt has rejected, in order to remove
-some of them.
+"""The statement that takes some messages out of a recorded rejection, by replacing the rejection's
+bitmap of messages.
 """
 
-# These fragments are used in subqueries, not joins, because for a join PostgreSQL may read a whole
-# week's outcomes.
+# These fragments are used in subqueries, not joins, because for a join PostgreSQL may read all
+# outcomes, which are kept for a week by default.
 _ITS_OUTCOMES: Final = (
     "FROM ciphermq_outbox_outcome o WHERE o.id = e.id AND o.receipt = e.receipt AND o.done = 0"
     " AND length(o.bits) > 0"
@@ -81,7 +81,7 @@ class RejectedMessage(msgspec.Struct, frozen=True):
 
 
 class Rejection(NamedTuple):
-    """The messages that one receipt has rejected, among those in one stored payload row."""
+    """The messages of one stored payload row that one receipt has rejected."""
 
     base: bytes
     route: int
@@ -203,8 +203,9 @@ def prolong_holding(tables: Sequence[str], before_ms: int, now_ms: int) -> Opera
             Sql(f"UPDATE ciphermq_outbox_outcome {renew} AND done = 0", bases),
             *(Sql(f"UPDATE {it} {renew} AND {key_holds.has_hold('r')}", bases) for it in tables),
         )
-        # The update has also renewed the rejections of the same messages by other receivers, so
-        # renew all of their receipts too.
+        # The update above matches by message id, so it has also given a new timestamp to other
+        # receivers' rejections of the same messages. So do the same for the receipts of all these
+        # rejections.
         receipts = yield Sql(
             "SELECT receipt FROM ciphermq_outbox_outcome WHERE id = ANY ($1::bytea[]) AND done = 0",
             bases,
@@ -269,7 +270,9 @@ def _read(condition: str, *values: object, now_ms: int = 0) -> Operation[list[Re
         if not (outcomes and first.kept_seq):
             continue
         parts: Rows = [(bits,)]
-        if outcomes > 1:  # the row was resent in parts, and the receipt has an outcome for each
+        if outcomes > 1:
+            # One receipt can have several outcome rows for the same payload, if the payload's
+            # messages were resent in several parts.
             parts = yield Sql(
                 "SELECT bits FROM ciphermq_outbox_outcome"
                 " WHERE id = $1::bytea AND receipt = $2::bytea AND done = 0",

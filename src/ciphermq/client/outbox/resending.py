@@ -141,8 +141,8 @@ class Evidence(NamedTuple):
     """What the receipts so far show about whether a route's messages were lost."""
 
     reached_ms: int
-    """The receiver has answered batches that were sent as late as this. So a message that was sent
-    earlier and has no receipt was probably lost.
+    """The time of the newest batch for which the receiver has sent a receipt. A message that was
+    sent earlier and has no receipt was probably lost.
     """
     silent: bool
     """Whether the receiver has sent no useful receipt for a while."""
@@ -154,8 +154,9 @@ class _ReceiptHistory:
     newest_ms: int = 0
     reached_ms: int = 0
     recent: deque[tuple[float, int]] = field(default_factory=deque)
-    """Newer values of `reached_ms` that don't count yet, because workers finish out of order. Each
-    item is (when it will count, value).
+    """Newer values of `reached_ms`, which count only after a delay. The receiver's workers finish
+    messages out of order, so receipts for earlier batches may still be on their way. Each item is
+    (when the value will count, the value).
     """
 
 
@@ -177,7 +178,10 @@ class ResendSchedule:
         self._listening_since = now
 
     def receipt(self, where: Destination, reached_ms: int, *, settles: bool, now: float) -> None:
-        """Note a verified receipt. `settles` says whether it was the first for some message."""
+        """Note that a verified receipt has arrived.
+
+        `settles` says whether the receipt names a message that had no receipt before.
+        """
         heard = self._heard.setdefault(where, _ReceiptHistory())
         if reached_ms > heard.newest_ms:
             heard.newest_ms = reached_ms
@@ -201,8 +205,8 @@ class ResendSchedule:
     def accepts_loss(self, now: float) -> bool:
         """Return whether to resend now, given that the broker reports that it has lost its data.
 
-        A hostile broker could report such a loss at each connection. So repeated losses are acted
-        on with the same back-off as a message's attempts.
+        A hostile broker could report such a loss at each connection. So after each resend, further
+        reports are ignored for a growing time, the same back-off as between a message's attempts.
         """
         since_ms = (now - self._loss_at) * 1000
         if self._losses and since_ms < backoff_ms(self._policy, self._losses):

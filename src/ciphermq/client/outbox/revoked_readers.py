@@ -200,9 +200,10 @@ class RevokedReaders:
         except (KeyRecordError, Unavailable) as error:
             served = await self._revoked_key(name) if _may_be_revoked(error) else None
             revoked = [served, self._left_out.get(name)]
-            # The certificate that we last used for this receiver may be revoked. That counts only
-            # if the broker's key record is revoked too, or is lost. Any other record may have a new
-            # key, and the messages must then wait until a person confirms that key.
+            # A CRL may revoke the certificate that we last used for this receiver. That is a reason
+            # to leave the receiver out only if its key record at the broker is revoked too, or the
+            # broker has lost that record. Otherwise the record may have a new key, and the messages
+            # must then wait until a person confirms that key.
             if (last := self._last_revoked(name)) and (served or await self._is_lost(name, error)):
                 revoked.append(last)
             key = await in_thread(_latest, self._context.identity, name, [*filter(None, revoked)])
@@ -248,8 +249,9 @@ class RevokedReaders:
     async def _revoked_key(self, name: str) -> RevokedKey | None:
         """Return the key in a receiver's key record if that is genuine and revoked, else None."""
         if ids.group_owner(name) is not None:
-            # Never leave a group out. Its members are not revoked, and get the messages once the
-            # group has been renewed.
+            # Never leave a group out of a batch, even if its record was signed with a revoked
+            # certificate. The members themselves are not revoked, and get the messages once the
+            # owner has signed a new record.
             return None
         if (record := await self._record(name)) is None:
             return None

@@ -115,8 +115,8 @@ class KeyBacklog(msgspec.Struct, frozen=True):
     held: int
     receivers: tuple[str, ...]
     first_status: str
-    """The first message's status for these receivers only, whereas `Outbox.state` covers all of its
-    receivers.
+    """The status of the key's first message, considering only the `receivers` of this backlog.
+    `Outbox.state`, in contrast, combines all receivers of a message.
     """
     queue: str
 

@@ -62,7 +62,10 @@ class RelayDatabase(Protocol):
 
     @property
     def active(self) -> bool:
-        """Whether this relay may send. If an error ends that, the relay must reload its state."""
+        """Whether this is the active relay, which alone may send.
+
+        If an error makes this false, the relay must reload its state from the tables.
+        """
 
     def open(self) -> None:
         """Connect, and check the tables."""
@@ -152,7 +155,9 @@ class OutboxStore(ABC, Generic[Db]):
         self._clock = now or clock.source.time
         self._capacity = OutboxCapacity()
         self._held_key = b""
-        """The id of the identity's decryption key at the last call of `hold_sealing_keys`."""
+        """The id of the identity's decryption key when this store last told key rotation which keys
+        the Outbox needs (`hold_sealing_keys`).
+        """
         self._active_relays: dict[int, Callable[[], None]] = {}
         """The function that wakes this store's relay while it is active. It is stored by process
         id, so that a forked child doesn't call its parent's function.
@@ -276,9 +281,10 @@ class OutboxStore(ABC, Generic[Db]):
         return added
 
     def _hold_keys(self) -> Operation[None]:
-        """Keep key rotation from deleting the identity's key that new rows depend on.
+        """Keep key rotation from deleting the identity's decryption key, which new rows depend on.
 
-        This queries the database only once for each such key.
+        This queries the database only when the identity's current key has changed since the last
+        call.
         """
         if self.keys is not None:
             identity = self.keys.identity

@@ -126,7 +126,7 @@ class FileAssembly:
             os.close(descriptor)
             try:
                 self._fd = disk.claim(path)
-            except BlockingIOError:  # another receiver works on it
+            except BlockingIOError:  # another receiver has locked this file
                 self._name += f"-{secrets.token_hex(4)}"
                 self.path = self._directory / f"{self._name}{_UNFINISHED}"
                 break

@@ -29,7 +29,11 @@ class FetchedPayload(Messages):
 
     @property
     def memory(self) -> tuple[int, int]:
-        """See `Messages`. A payload in a file counts too, so that disk use is limited as well."""
+        """See `Messages.memory`.
+
+        The payload's size counts even if it is in a file. The receiver's limit on memory then also
+        limits its use of the disk.
+        """
         return id(self), self._size
 
     def payload(self, index: int) -> bytes:

@@ -51,7 +51,7 @@ class _Saved(msgspec.Struct):
     read: int = 0
     """How many bytes of the file were read."""
     sha256: str = ""
-    """The hash of the first `read` bytes, in hexadecimal."""
+    """The hash of the part of the file that was read (see `read`), in hexadecimal."""
     batch_id: str = ""
     """The batch id of the payload's final message (its manifest), or empty if that message has
     certainly not been sent.

@@ -71,7 +71,8 @@ async def group_record(
 ) -> VerifiedGroup:
     """Fetch and verify the newest record of `group`, as `client_record` does for a client.
 
-    See `group_records.verify` for `ended`, and `frames.KeyGet` for `revoked_ms`.
+    With `ended`, an expired record is accepted too. `revoked_ms` is passed to the broker: see
+    `frames.KeyGet`.
 
     `copies` caches the last record of each group, so that the broker need not resend an unchanged
     record.

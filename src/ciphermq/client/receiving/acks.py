@@ -34,8 +34,9 @@ _FLUSHED_TOGETHER: Final = 8
 disk sync.
 """
 _RUNS_PER_BATCH: Final = 16
-"""A batch from an Outbox is split into smaller groups of messages, called runs. A finished run
-counts towards `_FLUSHED_TOGETHER` as a fraction of a batch, but at least as 1 / this number.
+"""A batch from an Outbox is split into smaller groups of messages, called runs. Acks are flushed
+once `_FLUSHED_TOGETHER` batches are finished, and a finished run counts as its share of a batch.
+However small the run is, this many runs count as at least one batch.
 """
 
 
@@ -185,7 +186,9 @@ class BatchAcks:
         self.acked: Bitmap = 0
         """Messages that the application has acked, and whose acks have not been flushed yet."""
         self.answered: Bitmap = 0
-        """Messages whose receipts were sent before their acks were flushed."""
+        """Acked messages whose receipts have already been sent, although their acks have not been
+        flushed yet.
+        """
         self.committed: Bitmap = 0
         """Messages that the Inbox has recorded as done."""
         self.in_transaction: Bitmap = 0
@@ -305,8 +308,10 @@ class BatchAcks:
                 self._flusher.note(self)
 
     def take_away(self, bits: Bitmap, *, tried: bool) -> None:
-        """Requeue these messages on the application's behalf, or ack those that are already
-        committed.
+        """Take these messages away from the application, and requeue them.
+
+        That happens when a handler times out, or when the receiver returns messages that it has not
+        started. Messages that the Inbox has already recorded as done are acked instead.
 
         The caller must hold the flusher's lock. This method never waits for the Inbox, which a
         handler may be using.
@@ -426,7 +431,7 @@ class AckFlusher:
         return list(self._held.values())
 
     def hold(self, settling: BatchAcks) -> None:
-        """Start to track a batch that the receiver has got."""
+        """Start to track the ack state of a batch that has been delivered to this receiver."""
         self._held[id(settling)] = settling
         if self.memory is not None:
             self._by_batch[_batch_key(settling.origin)].append(settling)
@@ -447,8 +452,8 @@ class AckFlusher:
         """Requeue messages that have arrived again while their first delivery is still in flight.
 
         The second copies must not be acked: the broker may have taken the first delivery back, or
-        the first delivery may yet be rejected and purged. Once a message is done, the Inbox filters
-        out its copies.
+        the first delivery may still be rejected, and its dead letter deleted. Once a message is
+        done, the Inbox filters out its copies.
         """
         if origin.receipts or self.retry_in_place is not None:
             # Requeue without counting a delivery attempt. Otherwise the second copies would use up
@@ -516,9 +521,9 @@ class AckFlusher:
                 return
             if begins:
                 self._on_unflushed()
-            # Reporting the number of waiting acks means a sum over all unflushed batches. Doing
-            # that for each small part (run) of an Outbox's batch would take quadratic time, so
-            # report only after several such parts.
+            # To report how many acks wait for a flush, we must sum over all unflushed batches.
+            # Doing that for each small part (run) of an Outbox's batch would take quadratic time,
+            # so report only after several such parts.
             is_due = share > 1 / _RUNS_PER_BATCH or not len(self._unflushed) % _RUNS_PER_BATCH
             if is_due and not settling.open:
                 self._report_done(sum(each.acked.bit_count() for each in self._unflushed.values()))
@@ -563,8 +568,9 @@ class AckFlusher:
             self._unflushed.pop(id(settling), None)
         self.flush_committed()
         if self._commit_later is not None and self._unflushed:
-            # Only the first unflushed ack starts the flush timer. Acks that were made while the
-            # transaction's acks were held back have therefore started none, so start it now.
+            # The flush timer starts only when an ack finds no other ack waiting. While this
+            # transaction's acks were held back, later acks therefore started no timer. So start it
+            # now.
             self._on_unflushed()
 
     def flush(self) -> None:
@@ -603,7 +609,10 @@ class AckFlusher:
             bits = settling.acked
             if self.memory is not None:
                 bits &= settling.committed
-            else:  # a message from `fetch` has no Inbox, but may be passed to a transaction
+            else:
+                # A message from `Client.fetch` belongs to no Inbox, but the application may still
+                # pass it to an Inbox's transaction. Its ack must then wait for that transaction's
+                # end.
                 bits &= ~settling.in_transaction
             if not bits:
                 continue
@@ -633,7 +642,9 @@ class AckFlusher:
         try:
             if self._commit_later is None:
                 self.flush()
-            else:  # the receiver has already waited for the last commit in the background
+            else:
+                # Acks are committed in a background task, and the receiver has already waited for
+                # that task's last commit. So start no further commit.
                 self._commit_later = lambda: None
                 self.flush_committed()
         finally:

@@ -78,7 +78,9 @@ class ReceiveBuffer:
             on_done = None
         self.gaps = gaps
         self.wanted = _wanted(inbox)
-        """The most batches to open at a time, and the total size at which to stop earlier."""
+        """How much to open (verify and decrypt) at a time: the most batches, and the most bytes.
+        Opening stops at whichever limit is reached first.
+        """
         remote = inbox if on_commit_error and isinstance(inbox, RemoteInbox) else None
         self._flusher = AckFlusher(
             inbox,
@@ -113,7 +115,7 @@ class ReceiveBuffer:
         self._flusher.retry_in_place = retry
 
     def open_together(self, batches: int) -> None:
-        """Open at least this many small batches at a time, if they have arrived."""
+        """From now on, open at least `batches` delivered batches at a time, if they are small."""
         self.wanted = max(self.wanted[0], batches), _LOOKED_UP_TOGETHER[1]
 
     def knows(self, arrival: UnsealedBatch) -> bool:
@@ -135,7 +137,10 @@ class ReceiveBuffer:
         return message
 
     def next_uncounted(self) -> Message | None:
-        """Like `next_message`, but the caller must `count` the message if it delivers it."""
+        """Return the next message as `next_message` does, but don't count it towards the limit.
+
+        If the caller delivers the message, it must call `count`.
+        """
         while True:
             if (batch := self._batch) is not None:
                 settling = batch.settling

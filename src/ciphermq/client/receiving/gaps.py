@@ -128,11 +128,11 @@ def _is_plain_function(given: object) -> bool:
 
 
 def _begins_stream(arrival: UnsealedBatch, first: int) -> bool:
-    """Return whether the batch has its stream's number 1, and seems not to have been delivered.
+    """Return whether the batch has its stream's first message, and seems not to be a redelivery.
 
-    If so, no earlier consumer can have taken messages of this stream. A later batch doesn't prove
-    that: consumers may have acked its successors before the broker's restart, or the batch may be a
-    redriven dead letter.
+    If so, no earlier consumer can have taken messages of this stream. The same sign on a later
+    batch of the stream proves nothing: consumers may have acked its successors before the broker's
+    restart, or the batch may be a redriven dead letter.
     """
     origin = arrival.origin
     # After a restart, the broker marks every batch as redelivered. So a batch also counts as new if
@@ -238,9 +238,10 @@ class GapWatch:
         if given.again:
             skipped = (spans.of_bits(run.first, run.skip) for run in given.runs if run.first)
             settled = spans.of(span for some in skipped for span in some)
-            # A resent batch may have placeholders, which are acked without being delivered. Store
-            # their numbers together with the batch's other messages too, because a worker that
-            # shares the Inbox may look for gaps as soon as those messages are acked.
+            # A resent batch may have empty placeholders for messages that need no resending. They
+            # are acked without being delivered. Add their sequence numbers to the sighting, so that
+            # they are stored when the batch's real messages are acked. A worker that shares the
+            # Inbox may look for gaps right after that.
             sighting = msgspec.structs.replace(sighting, settled=settled)
             self._note([sighting])
         return arrival._replace(origin=msgspec.structs.replace(origin, sighting=sighting))
@@ -251,14 +252,16 @@ class GapWatch:
         Return 0 if the batch came through an exchange.
         """
         if origin.exchange:
-            return 0  # the queue may have been bound after the stream began
+            # The queue may have been bound to the exchange after the stream began, and so never
+            # have got the stream's first messages.
+            return 0
         said_ms, counts = numbering.began_ms(stream), self._counts
         lead_ms = max(said_ms, origin.created_ms) - sealed_ms
         if lead_ms > _CLOCK_NOISE_MS and (counts.consumed_ms or not counts.untouched):
-            # The sender's clock is ahead, and by more than `lead_ms`, since the batch took time to
-            # reach the broker. So assume the largest allowed lead. Otherwise the stream could seem
-            # to have begun after this receiver started, and the messages that an earlier consumer
-            # took would be reported as missing.
+            # The sender's clock is ahead. `lead_ms` underestimates by how much, because the batch
+            # took time to reach the broker. So assume the largest allowed clock skew. Otherwise the
+            # stream could seem to have begun after this receiver started, and the messages that an
+            # earlier consumer took would be reported as missing.
             lead_ms = max(lead_ms, limits.CLOCK_SKEW * 1000)
         return said_ms - lead_ms
 
@@ -401,9 +404,10 @@ class GapWatch:
         return True
 
     def _missing(self, streams: SeenStreams) -> Missing:
-        # Store the time from which every message is expected now, not only with the first message.
-        # Otherwise a backup from before that message would lack the time. After a restore of that
-        # backup, an earlier consumer would be assumed to have taken the lost messages.
+        # `since_ms` is the time from which every message is expected to arrive here. Store it right
+        # away, instead of waiting for the first message. Otherwise a backup of the Inbox from
+        # before that message would lack the time. After a restore of that backup, an earlier
+        # consumer would be assumed to have taken the lost messages.
         streams.since_ms = streams.since_ms or self._began_ms
         if streams.contested and not self.reviewed:
             # An earlier receiver of this Inbox noticed other consumers of the queue. They have
@@ -422,7 +426,9 @@ class GapWatch:
         """
         counts = self._counts
         if streams.shared(self._reader, counts.since_ms):
-            streams.switches = None  # workers that share the Inbox raise the count themselves
+            # Other workers share this Inbox. Their deliveries raise the broker's count too, so the
+            # count reveals nothing.
+            streams.switches = None
             return
         left = streams.switches
         if not self.reviewed and left is not None and counts.switches_before > left:
@@ -431,7 +437,8 @@ class GapWatch:
             # killed before it stored the count.
             streams.restart(clock.now_ms(), certain=False)
         streams.switches = counts.switches
-        # Until a numbered message has arrived, the Inbox stores nothing about the queue.
+        # `since_ms` is 0 until a numbered message has arrived. Until then the Inbox stores nothing
+        # about the queue, so the count is not stored either.
         if streams.since_ms:
             self._stored_switches = streams.switches
 
@@ -449,8 +456,9 @@ class GapWatch:
         That is the case if the broker reports an empty queue, or if their timeout has passed.
         """
         now = clock.source.monotonic()
-        # By default, the timeout must not count time without a connection, or time in which the
-        # application blocks. No checks run then, so limit the time that one check adds.
+        # Unless `whole_stream=True`, the timeout for missing messages must not count time without a
+        # connection, or time in which the application blocks. No checks run during such times, so
+        # we cap how much one check can add to the time waited.
         passed, timeout = now - self._checked_at, self.timeout
         self._waited += passed if self._strict else min(passed, 2 * _SLOWEST)
         self._checked_at = now
@@ -482,10 +490,10 @@ class GapWatch:
             _log.info("missing messages may have expired", queue=self._queue, messages=count)
 
     def _restart_unless_shared(self, streams: SeenStreams) -> bool:
-        """Expect only messages sent from now on, because other consumers have taken some.
+        """Stop expecting earlier messages, because other consumers have taken some from the queue.
 
-        Return True. Do nothing and return False if those consumers share this Inbox, or with
-        `whole_stream=True`.
+        Returns True if it has done so. It does nothing, and returns False, if those consumers share
+        this Inbox, or if the receiver has `whole_stream=True`.
         """
         shared = isinstance(self._inbox, RemoteInbox)
         if self._strict or shared or streams.shared(self._reader, self._counts.since_ms):

@@ -48,9 +48,9 @@ _TOO_OLD_REMEDY: Final = (
 )
 
 _NAMED_IN_REMEDY: Final = 40
-"""The most message ids to put into the `ciphermq outbox cancel` command that the log suggests,
-since the log truncates a longer text. The sender resends the batch's other messages, which are then
-logged in turn.
+"""When the Inbox refuses a batch as too old, the log suggests a `ciphermq outbox cancel` command.
+This is the most message ids in that command, because the log would truncate a longer one. The
+sender resends the batch's other messages, whose ids are then logged in turn.
 """
 
 T = TypeVar("T")
@@ -211,7 +211,7 @@ class TransactionWork:
             if each.settling.memory not in (None, inbox):
                 raise UsageError("a message was received with another Inbox than this one")
         self.items = work
-        """The messages and batches, in the order of `asked`."""
+        """The transaction's messages and batches. `asked` has an item for each, in order."""
         self.asked = [(each.settling.origin, each.bits) for each in work]
         self.fresh: list[tuple[DeliveryInfo, Bitmap]] = []
         """The messages that were not done before, and that the transaction marks as done."""
@@ -251,7 +251,8 @@ class TransactionWork:
         taken: dict[BatchKey, Bitmap] = {}
         for each, bits in known:
             batch = key_of(each.settling.origin)
-            # Two deliveries may have brought the same message.
+            # The same message may be in this transaction twice, from two deliveries. `taken` makes
+            # sure that only the first counts as new.
             fresh = each.bits & ~bits & ~taken.get(batch, 0)
             taken[batch] = taken.get(batch, 0) | fresh
             self.fresh.append((each.settling.origin, fresh))
@@ -259,7 +260,7 @@ class TransactionWork:
                 each.narrow(fresh)
 
     def keep_first(self, count: int) -> None:
-        """Complete only the first `count` messages. The others stay unsettled."""
+        """Limit the transaction to its first `count` messages. The others stay unsettled."""
         for each, bits in zip(self.items[count:], self._begun[count:], strict=True):
             each.settling.end_transaction(bits)
         self.items = self.items[:count]
@@ -267,10 +268,10 @@ class TransactionWork:
 
     @contextmanager
     def confirming(self) -> Iterator[list[tuple[DeliveryInfo, Bitmap]]]:
-        """Yield the duplicates because of which the application's transaction was skipped.
+        """Yield the messages that were already done, and so made us skip the application's block.
 
-        The caller's `with` block must make sure that their Inbox entries are durable. The
-        duplicates are acked only if that block ends without an error.
+        Inside this context manager, the caller must make sure that the Inbox entries of these
+        duplicates are durable. The duplicates are acked only if the caller raises no error there.
         """
         repeated, self._repeated = self._repeated, []
         yield [(each.settling.origin, bits) for each, bits in repeated if bits]
@@ -380,8 +381,9 @@ def has_named_queue(origin: DeliveryInfo) -> bool:
 def done_elsewhere(origin: DeliveryInfo, entries: Mapping[str, Bitmap]) -> Bitmap:
     """Return the batch's messages that are recorded as done under a different queue's name.
 
-    Releases up to 2.0.0b2 record a message that came through a retry queue under that retry queue.
-    `entries` maps each queue to the batch's done messages there.
+    If a message came through a retry queue, releases up to 2.0.0b2 record it under the retry
+    queue's name, not under the queue that it was sent to. `entries` has, for each queue name, the
+    batch's messages that are recorded under that name.
     """
     own, retry, others = queue_of(origin), retry_queue_of(origin), 0
     for queue, bits in entries.items():
@@ -455,7 +457,8 @@ def refusal(origin: DeliveryInfo, bits: Bitmap, error: BatchError) -> Settlement
     if isinstance(error, BatchTooOld) and origin.receipts:
         indices = islice(bitmap.indices(bits), _NAMED_IN_REMEDY)
         named = [ids.message_id(origin.batch_id, index) for index in indices]
-        # The command needs `--to`, or it would cancel the other receivers' copies too.
+        # The log suggests a command that cancels these messages at their sender. That command needs
+        # `--to`, or it would cancel them for their other receivers too.
         remedy = _TOO_OLD_REMEDY.format(shlex.join(["--to", origin.receiver, *named]))
         advice = {"sender": origin.sender, "message": named[0], "remedy": remedy}
     _log.warning(

@@ -393,7 +393,7 @@ class Batch(Sequence[Message]):
 
     @property
     def settling(self) -> BatchAcks:
-        """Internal: the ack state that its messages share."""
+        """Internal: the ack state that the batch's messages share."""
         return self._settling
 
     def ack(self) -> None:

@@ -52,7 +52,8 @@ client drops the oldest receipts.
 """
 
 _LEAST_WEIGHT: Final = 32
-"""A receipt that waits for a retry counts as at least this many ranges towards `MAX_OWED_RANGES`,
+"""The memory for unsent receipts is limited by counting their ranges of message ids
+(`MAX_OWED_RANGES`). Each receipt that waits for a retry counts as at least this many ranges,
 because it may have a task of its own, which takes memory too.
 """
 
@@ -106,7 +107,9 @@ class _PendingReceipts:
     """The messages to report, by their batch id and by whether they are done or rejected."""
     reached_ms: int = 0
     notes: int = 0
-    """How many times messages were added. `_linger` waits while this grows."""
+    """How many times messages were added to these receipts. `_linger` delays the sending while this
+    number keeps growing.
+    """
     keys: int = 0
     """How many times messages with an ordering key were added. The sender holds back each such
     key's next message until this receipt arrives.
@@ -140,7 +143,9 @@ class ReceiptSender:
         """
         self._sending: dict[ReceiptAddress, _PendingReceipts] = {}
         self._retained = 0
-        """The total `weight` of the receipts that wait for a retry."""
+        """The total size of the receipts that wait for a retry, as the sum of their `weight`. It is
+        limited by `MAX_OWED_RANGES`.
+        """
         self._closed = False
         self._quiet_until = 0.0
 
@@ -164,10 +169,10 @@ class ReceiptSender:
                 self._loop.call_soon_threadsafe(self._start, address)
 
     def ack_gate(self, arrival: UnsealedBatch) -> AckGate | None:
-        """Return a function that gives the pending receipt for which this batch's acks must wait.
+        """Return a function that says whether this batch's acks must wait for a receipt.
 
-        Only acks of messages with an ordering key wait. So return None if the batch has no such
-        message.
+        The function returns a future for the pending receipt, or None. Only the acks of messages
+        with an ordering key wait, so this method returns None if the batch has no such message.
         """
         origin = arrival.origin
         runs = arrival.numbering.runs if arrival.numbering else ()

@@ -52,7 +52,7 @@ class ReceiveLoop:
         screen: Callable[[Batches], Batches] = list,
         wrap: Callable[[Batches], Batches] = list,
     ) -> None:
-        """Create the loop. Its driver is the async or blocking receiver, or Kombu's consumer.
+        """Create the loop for a driver: the async or blocking receiver, or Kombu's consumer.
 
         Args:
             timeout: The receiver's timeout, from which the driver computes its deadlines.
@@ -96,9 +96,9 @@ class ReceiveLoop:
         """
         self._requeuing: asyncio.Task[None] | None = None
         self._owes_credit = False
-        """Whether asking the broker for more deliveries is postponed after a pause. The receiver
-        keeps transient requests (which the broker has not stored) during a pause, and starts those
-        first.
+        """Whether the receiver has resumed after a pause, but has not asked the broker for more
+        deliveries yet. During the pause it has kept transient requests, which the broker doesn't
+        store, and it handles those first.
         """
 
     @property
@@ -220,8 +220,9 @@ class ReceiveLoop:
             await asyncio.sleep(RETRY_INTERVAL)
         try:
             if feed.counts_every_nack:
-                # This broker counts every requeue as an attempt. So we keep the prefetched
-                # messages, or an outage would make dead letters of them all.
+                # This broker counts every requeue as an attempt. So we keep the prefetched messages
+                # here. Otherwise the repeated pauses during an outage would use up their attempts,
+                # and make them all dead letters.
                 self.buffer.requeue_put_back()
                 return
             kept = set() if self.source.stopping else feed.transient_batches()
@@ -242,9 +243,9 @@ class ReceiveLoop:
         if not self.source.stopping:
             self._earliest_deadline = clock.source.monotonic() + (self._timeout or 0)
             self.suspended, self._requeuing = False, None
-            # If requests that the broker doesn't store were kept during the pause, don't ask for
-            # more deliveries yet. Otherwise each pause would let another whole prefetch of them
-            # pile up here.
+            # During the pause we may have kept transient requests, which the broker doesn't store
+            # and so can't take back. If so, don't ask for more deliveries yet. Otherwise each pause
+            # would add another whole prefetch of such requests.
             self._owes_credit = bool(self.source.feed.transient_batches())
             if not self._owes_credit:
                 self.source.feed.resume()

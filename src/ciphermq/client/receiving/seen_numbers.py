@@ -59,8 +59,8 @@ class Sighting(msgspec.Struct, frozen=True, array_like=True):
     sender, and the batch's own.
     """
     first: int
-    """The batch's lowest sequence number. It is 0 if the batch is resent or has no numbers, so that
-    checking for gaps can't start there.
+    """The batch's lowest sequence number, from which the check for gaps may start. It is 0 if the
+    batch is resent or has no numbers, because such a batch must not be the starting point.
     """
     sealed_ms: int
     """The earliest time at which the batch can have been sealed."""
@@ -69,8 +69,8 @@ class Sighting(msgspec.Struct, frozen=True, array_like=True):
     or if a part of the stream may never have been routed to this queue.
     """
     in_order: bool
-    """Whether the batch has the stream's number 1, and nothing shows that an earlier consumer had
-    it.
+    """Whether the batch begins with the stream's first message (number 1), and shows no sign that
+    it was delivered to an earlier consumer.
     """
     untouched: bool
     """Whether the queue had delivered nothing when the receiver started."""
@@ -135,8 +135,8 @@ class SeenStreams(msgspec.Struct, array_like=True):
     """
 
     since_ms: int = 0
-    """No other consumer has taken messages that were sealed after this time, so all of those must
-    arrive here. 0 if the time is not known yet.
+    """The time from which every message must arrive here, because no other consumer has taken a
+    message that was sealed later. It is 0 if that time is not known yet.
     """
     backlog: bool = False
     """Whether the messages that already waited in the queue at `since_ms` must all arrive here too,
@@ -150,7 +150,8 @@ class SeenStreams(msgspec.Struct, array_like=True):
     """The streams by sender and id. The one that has been quiet for longest comes first."""
     switches: int | None = None
     """The broker's count of how often the queue has changed to a different consumer, as the last
-    receiver left it. None if that receiver was not alone, or if the count is unknown.
+    receiver of this Inbox has stored it. It is None if other workers shared the Inbox with that
+    receiver, or if the count is unknown.
     """
     evicted_ms: int = 0
     """A batch sealed up to this time may belong to a stream that was dropped from `streams` to stay
@@ -186,9 +187,11 @@ class SeenStreams(msgspec.Struct, array_like=True):
         return 0
 
     def _lowest(self, sighting: Sighting) -> int:
-        """Return a sequence number from which all must arrive, whatever the broker claims, or 0.
+        """Return the first sequence number that a receiver with `whole_stream=True` expects.
 
-        With `whole_stream=True`, that is the lowest number that was settled in this batch.
+        That is the lowest number that was settled in this batch, whatever the broker says about
+        other consumers. Returns 0 for other receivers, and if the batch can't serve as a starting
+        point.
         """
         if self.evicted_ms and not (sighting.first and sighting.sealed_ms > self.evicted_ms):
             return 0
@@ -197,13 +200,15 @@ class SeenStreams(msgspec.Struct, array_like=True):
     def _evict(self) -> None:
         if (surplus := len(self.streams) - WATCHED_STREAMS) <= 0:
             return
-        # Drop the streams that have missing numbers last. Otherwise a hostile broker could hide a
-        # gap by replaying many old streams, until the stream with the gap is dropped.
+        # When streams must be forgotten, those with missing numbers go last. Otherwise a hostile
+        # broker could hide a gap by replaying many old streams, until the stream with the gap is
+        # forgotten.
         order = sorted(self.streams.items(), key=lambda it: bool(it[1].start and it[1].unseen))
         for key, stream in islice(order, surplus):
             del self.streams[key]
-            # If a dropped stream sends again, its earlier messages must not be reported as missing.
-            # So expect only messages that are sealed after its last batch.
+            # More messages of the forgotten stream may arrive, and its earlier messages must then
+            # not be reported as missing. So expect only messages that are sealed after the stream's
+            # last batch.
             self.since_ms, self.backlog = max(self.since_ms, stream.at_ms), False
             self.contested = True
             self.evicted_ms = max(self.evicted_ms, stream.at_ms)

@@ -71,7 +71,9 @@ class Subscription:
         self._retry_token_at: float | None = None
         """When to try the missing hardware token again, or None if no batch waits for it."""
         self._token_missing = False
-        """Whether the log has said that the hardware token is missing, but not that it is back."""
+        """Whether we have logged that the hardware token is missing, and have not yet logged its
+        return.
+        """
         self._waiting = False
         self._woken = False
         """Whether `wait` has let the event loop run since the last `take`."""
@@ -173,7 +175,8 @@ class Subscription:
         if self._retry_token_at is not None and self.loop.time() < self._retry_token_at:
             return arrivals
         # Reset the retry time even if the batch that waited for the hardware token was lost with
-        # its connection. Otherwise every later `wait` would return at once.
+        # its connection. Otherwise the retry time would stay in the past, and every later `wait`
+        # would return at once.
         self._retry_token_at = None
         try:
             while len(arrivals) < most and size > 0 and (delivery := self.feed.take()) is not None:

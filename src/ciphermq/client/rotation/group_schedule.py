@@ -105,7 +105,7 @@ class GroupSchedule:
 
     @staticmethod
     def retained(former: Sequence[GroupKey], replaced: Replaced, cut_off_ms: int) -> list[GroupKey]:
-        """Return the `former` keys that the next record keeps."""
+        """Return those of the group's `former` keys that were not replaced before `cut_off_ms`."""
         return [key for key in former if replaced.get(_label(key), cut_off_ms) >= cut_off_ms]
 
     @staticmethod

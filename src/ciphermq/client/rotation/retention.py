@@ -58,13 +58,13 @@ class _KeyHold(NamedTuple):
     """The day of the oldest key that is still needed."""
     reason: str
     holds_files: bool = True
-    """Whether the key files from before the rotation schedule are needed too. They have no day, so
-    `day` doesn't cover them.
+    """Whether the keys from before the identity had a rotation schedule are needed too. Those keys
+    are stored in files and belong to no particular day, so `day` doesn't cover them.
     """
 
 
 class _ClockJump(NamedTuple):
-    """A jump ahead of this machine's clock, which the broker's clock agrees with."""
+    """A forward jump of this machine's clock, after which it agrees with the broker's clock."""
 
     steady: clock.SteadyClock
     """A clock that never jumps, started from the time of day after the jump."""
@@ -82,11 +82,14 @@ class KeyRetention:
         certified_ms = dates.to_ms(context.identity.certificate.not_valid_before_utc)
         known_ms = max(keys.checked_ms, certified_ms)
         self._started_before_ms = known_ms if self._steady() < known_ms - _SKEW_MS else None
-        """If this machine's clock was behind at the start, the latest time that the identity had
-        already seen by then. Otherwise None.
+        """If this machine's clock was clearly behind when this object was created, a time that had
+        already passed by then: that of the last check for old keys, or of the certificate's issue.
+        Otherwise None. A later jump of the clock past this time is a correction, not a fault.
         """
         self._unconfirmed_ms = max(0, self._steady() - known_ms)
-        """By how many milliseconds `_steady` is ahead of the time that has certainly passed."""
+        """By how many milliseconds the clock `_steady` is ahead of the latest time that is known to
+        have passed. Keys are deleted by that known time.
+        """
         self._jump: _ClockJump | None = None
         self._interrupted_ms: int | None = None
         """The time that a cancelled `check` was using to find due keys, or None if no check was
@@ -215,7 +218,10 @@ class KeyRetention:
             )
 
     def _confirmed_ms(self) -> int:
-        """Return a time that has certainly passed, unless both clocks are wrong in the same way."""
+        """Return a time that has certainly passed.
+
+        That fails only if this machine's clock and the broker's are wrong in the same way.
+        """
         self._follow_jump()
         steady_ms, wall_ms = self._steady(), clock.now_ms()
         now_ms = min(steady_ms, wall_ms)

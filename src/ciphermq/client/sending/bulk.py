@@ -54,7 +54,11 @@ class BulkSend:
         delay: Seconds | None = None,
         at: datetime | None = None,
     ) -> None:
-        """With `prompt`, send a partial batch once it has as many messages as are unconfirmed."""
+        """Prepare the send.
+
+        With `prompt`, a batch need not be full. It is sent once it has at least as many messages as
+        are in flight and unconfirmed.
+        """
         self._publisher = publisher
         self._stream = stream
         self._sealer = sealer

@@ -257,11 +257,12 @@ class PayloadSender:
                     "beginning",
                     queue=queue,
                 )
-        # The broker's answer to the DECLARE below also confirms that the counted chunks are on
-        # disk.
+        # The broker has just told us how many chunks it has. Its answer to the DECLARE below also
+        # confirms that those chunks are on disk.
         to = self._route
-        # If an earlier process may already have sent the payload's final message, the broker must
-        # not check that message's route, because the route may have been removed since.
+        # The DECLARE names the route of the payload's final message, so that the broker checks it
+        # before the upload. Leave the route out if an earlier process may already have sent that
+        # message, because the route may have been removed since.
         route = (
             None
             if record.batch_id

@@ -49,9 +49,9 @@ class PublishStream:
     ) -> None:
         """Allow `window` unconfirmed batches. Call `on_done` when one is confirmed or fails.
 
-        Set `for_callers` if the stream's errors reach the application. The application takes a
-        refusal to mean that its message is not stored, so it gets `ConnectionLost` instead when
-        that is uncertain.
+        Set `for_callers` if the stream's errors reach the application. An application assumes that
+        a refused message is not stored. So if an earlier attempt may have stored the batch, the
+        application gets `ConnectionLost` instead of the refusal.
         """
         self.for_callers = for_callers
         self.transient = False

@@ -91,7 +91,7 @@ class _SharedBatch:
             message.batch = self
 
     def waits(self, until: float) -> bool:
-        """Return whether any message is still awaited, with a deadline later than `until`."""
+        """Return whether a caller still waits for a message whose timeout ends after `until`."""
         return any(
             message.deadline > until and not message.answer.done()
             for message in reversed(self._messages)
@@ -361,9 +361,9 @@ class Sender:
         batch.done(sealed.batch_id, error)
 
     def _take(self) -> BatchGroup[_UnconfirmedMessage] | None:
-        # The batcher holds a partial batch back while more messages than it has are unconfirmed.
-        # The messages of `send_many` are not counted for that, because some of them may always be
-        # in flight, and would delay single messages indefinitely.
+        # The batcher holds a partial batch back while the unconfirmed messages in flight outnumber
+        # the batch's own. The messages of `send_many` are not counted for that, because some of
+        # them may always be in flight, and would delay single messages indefinitely.
         group = self._batcher.take(self._unconfirmed)
         if group is not None:
             self._message_left.set()
@@ -528,9 +528,9 @@ class Sender:
         """Internal: send messages that come in lists, as `send_many` sends single ones.
 
         `chunks` yields lists of payloads or `OutgoingMessage` objects. With `prompt`, the sender
-        doesn't wait for a full batch: it sends the waiting messages once there are as many as are
-        unconfirmed. The other arguments, the result, the errors and cancellation are as in
-        `send_many`.
+        doesn't wait for a full batch: it sends the waiting messages once they are at least as many
+        as the unconfirmed messages in flight. The other arguments, the result, the errors and
+        cancellation are as in `send_many`.
         """
         arguments.callback("progress", progress)
         self._check_open()

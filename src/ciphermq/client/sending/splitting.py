@@ -31,7 +31,10 @@ class BatchSplitter:
     def __init__(
         self, batch_bytes: int = limits.SEND_BATCH, most: int = limits.MAX_PLAINTEXT
     ) -> None:
-        """Limit a body to `batch_bytes`. A single larger message may take up to `most` bytes."""
+        """Limit the content (body) of each batch to `batch_bytes`.
+
+        A larger message gets a batch of its own, which may have up to `most` bytes.
+        """
         self._batch_bytes = batch_bytes
         self._most = most
         self._waiting: list[bytes | OutgoingMessage] = []
@@ -48,11 +51,11 @@ class BatchSplitter:
 
     @property
     def waiting(self) -> int:
-        """The number of messages that are not in any body yet."""
+        """The number of messages that have not been put into a batch yet."""
         return len(self._waiting)
 
     def feed(self, messages: list[Payload | OutgoingMessage]) -> Iterator[Body]:
-        """Add `messages`, and yield each body that is now full.
+        """Add `messages`, and yield the content (body) of each batch that is now full.
 
         Raises `BatchTooLarge`, which names the message.
         """
@@ -65,7 +68,7 @@ class BatchSplitter:
             yield self._cut()
 
     def rest(self) -> Iterator[Body]:
-        """Yield bodies for all remaining messages, even if they are not full."""
+        """Yield the content (body) of batches for all remaining messages, full or not."""
         while self._waiting:
             yield self._cut()
 

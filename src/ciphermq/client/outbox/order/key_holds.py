@@ -118,10 +118,11 @@ def restore(kept: Mapping[int, bytes]) -> Operation[None]:
 
 
 def find_ended(after: int) -> Operation[tuple[list[int], int]]:
-    """Find holds that still block an ordering key although their messages have ended.
+    """Find the entries (holds) that still block an ordering key although their messages have ended.
 
-    A relay of an earlier release leaves such holds behind. One call reads one page of the failed
-    table, beginning after the `seq` `after`.
+    A relay of an earlier release doesn't delete a message's hold when the message is done. Holds
+    are in the table of failed messages. One call reads one page of that table, beginning with the
+    first row whose `seq` is above `after`.
 
     Returns the `seq` of each such hold, and the `seq` at which to continue, or 0 after the last
     page.
@@ -156,7 +157,11 @@ message is neither waiting to be sent nor failed.
 
 
 def _ended(seqs: Sequence[int]) -> Operation[dict[int, bytes]]:
-    """Return the holds among `seqs` whose messages are done or cancelled, as ids by `seq`."""
+    """Return those holds among `seqs` whose messages are done or cancelled.
+
+    A hold is an entry that blocks a message's ordering key. The result maps each hold's `seq` to
+    its message's id.
+    """
     if not seqs:
         return {}
     holds = yield Sql(

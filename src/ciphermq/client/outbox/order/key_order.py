@@ -83,8 +83,8 @@ since.
 _NEW: Final = in_index("state = 0")
 _OPEN: Final = in_index("state = 1")
 """The SQL conditions for the entries that a relay has not seen yet (new), and for those that it has
-given a position (open). Both carry an index hint, because PostgreSQL could otherwise read the whole
-index by route, which also covers these states.
+given a position (open). Both carry an index hint, because PostgreSQL could otherwise scan all of
+another index, the one on `route`, which includes these entries too.
 """
 
 HAS_NEW: Final = f"(SELECT place FROM {TABLE} WHERE {_NEW} ORDER BY place LIMIT 1) IS NOT NULL"
@@ -189,7 +189,9 @@ def count(route: int, least_id: bytes = b"") -> Operation[int]:
     counting = f"SELECT count(*) FROM {TABLE} WHERE route = $1::bigint AND {in_index('state < 2')}"
     if least_id:
         rows = yield Sql(f"{counting} AND id >= $2::bytea", route, least_id)
-    else:  # without a condition on the id, PostgreSQL needs only the index
+    else:
+        # A separate statement without the condition on `id` lets PostgreSQL count from the index
+        # alone.
         rows = yield Sql(counting, route)
     return int(rows[0][0])
 
@@ -197,8 +199,8 @@ def count(route: int, least_id: bytes = b"") -> Operation[int]:
 def last_pending(route: Route, key: bytes) -> Operation[bytes | None]:
     """Return the id of the last pending message with this ordering key, or None.
 
-    Entries that no relay has seen yet have no index by key, so only the latest `PAGE` of them are
-    searched. There are more of them only while no relay keeps up.
+    New entries, which no relay has processed yet, are not indexed by key. So the search covers only
+    the latest `PAGE` new entries. There are more than that only while no relay keeps up.
     """
     ((new, opened),) = yield Sql(
         f"SELECT (SELECT id FROM (SELECT id, digest FROM {TABLE} WHERE {_NEW}"
@@ -340,7 +342,9 @@ def behind(base: bytes, routes: Sequence[int] = ()) -> Operation[list[bytes]]:
     if not (yield from digests([base])):
         return []
     found = []
-    for state in (0, 1):  # entries that no relay has seen yet (0) come after all others (1)
+    # The result lists the last message first. New entries (state 0) are later in a key's order than
+    # those that a relay has already given a position (state 1), so read them first.
+    for state in (0, 1):
         found += yield Sql(
             f"SELECT h.id, o.route FROM {TABLE} o JOIN {TABLE} h ON h.digest = o.digest"
             f" AND h.state = {state} AND (-h.state, h.place) > (-o.state, o.place)"
@@ -354,8 +358,8 @@ def given_up(bases: Iterable[bytes]) -> Operation[None]:
     """Unblock the ordering keys of the messages in `bases` that were cancelled or forgotten."""
     if entries := (yield from digests(bases)):
         # `advance` searches for a key's first pending message once for each entry, and each search
-        # steps over all of the key's ended entries. So close most entries here, and pass only one
-        # entry of each key to `advance`.
+        # steps over all of the key's ended entries. So pass only one entry of each key to
+        # `advance`, and delete the others or mark them as ended here.
         last = {digest: entry for entry, digest in entries.items()}
         keeps = yield from kept_payloads.has_table()
         kept = _KEPT_ROWS if keeps else "0"
@@ -383,8 +387,9 @@ def put_back(rows: Sequence[Entry], *, staged: bool = False) -> Operation[None]:
     found = yield from digests(base for base, _ in rows)
     if not (entries := [each for each in rows if each in found]):
         return
-    # A resent row may come before the message that its key has already released. So block that
-    # message again. `advance` below releases whichever is now first.
+    # An ordering key's first message may already be released for sending, and a resent row may
+    # belong before that message. So block the released message again. `advance` below releases
+    # whichever message is now first.
     one_of_each = list({found[each]: each for each in entries}.values())
     for some in pages(one_of_each):
         heads = yield Sql(
@@ -425,7 +430,8 @@ def prune(before_ms: int) -> Operation[None]:
     """Delete the order entries of ended messages whose kept payloads are about to be deleted."""
     if not (yield from has_table()):
         return
-    # Use two statements, because for a join PostgreSQL may read a whole week's entries.
+    # Select first and delete afterwards. With a join, PostgreSQL may read all entries, which are
+    # kept for a week by default.
     expired = in_range("at_ms", below="$1::bigint")
     rows = yield Sql(f"SELECT id, route FROM {kept_payloads.TABLE} WHERE {expired}", before_ms)
     these = _LISTED + and_among("id", of_hidden_length("$1", "bytea"))

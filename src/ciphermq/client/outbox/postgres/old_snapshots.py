@@ -21,8 +21,8 @@ twice.
 """
 
 OUTBOX_DEAD_ROWS: Final = 2000  # limit
-"""How many dead rows there must be before an old snapshot causes a warning. Fewer rows hardly slow
-a poll down.
+"""How many dead rows (deleted, but not yet vacuumed) there must be before a relay warns of the old
+snapshot that keeps them. Fewer dead rows hardly slow the relay's polls down.
 """
 
 _OLDEST: Final = """

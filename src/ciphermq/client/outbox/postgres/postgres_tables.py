@@ -306,7 +306,9 @@ _SERVER: Final = (
     "(extract(epoch FROM pg_postmaster_start_time()) * 1000000)::bigint"
     " + pg_relation_filenode('ciphermq_outbox_waiting')::bigint"
 )
-"""An SQL expression that changes after a restart, a failover, or the restore of a dump in place."""
+"""An SQL expression for a number that identifies the running server and the Outbox's table. The
+number changes when the server restarts or fails over, or a dump is restored over the table.
+"""
 
 
 def _longest_pause() -> float:

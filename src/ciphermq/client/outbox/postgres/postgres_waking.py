@@ -43,10 +43,10 @@ lets that queue grow, and a full queue makes each notifying commit fail.
 """
 
 _CAN_WAIT: Final = "current_setting('lock_timeout')::interval NOT BETWEEN '1ms' AND '999ms'"
-"""The SQL condition that this session's `lock_timeout` is long enough for it to notify. A notifying
-commit waits for other notifying commits, and fails at its `lock_timeout`. A timeout of a second or
-more expires only if commits hang. That is too rare to justify not notifying, which would delay each
-message by up to a second.
+"""The SQL condition that a sender's session may use NOTIFY, given its `lock_timeout`. A commit that
+notifies waits for other such commits, and fails if that takes longer than `lock_timeout`. So a
+session with a timeout below one second doesn't notify, which delays its messages by up to a second.
+A longer timeout expires only if commits hang, which is too rare to justify that delay.
 """
 
 _WAKE: Final = (
@@ -76,11 +76,12 @@ itself, because the connection can be replaced between any two statements.
 
 _SET_UP: Final = (
     "SELECT set_config(name, $1::text, false)"  # noqa: S608
-    # While the server is blocked sending notifications, only `tcp_user_timeout` applies.
+    # Set both timeouts that end a frozen relay's session. `idle_session_timeout` doesn't apply
+    # while the server is blocked sending notifications to the relay, but `tcp_user_timeout` does.
     " FROM unnest(ARRAY['idle_session_timeout', 'tcp_user_timeout']) AS name"
     f" WHERE current_setting(name, true) IS NOT NULL AND {_IS_LISTENING} AND {_HAS_RIGHTS}"
-    # Don't sleep if two-phase commit is enabled, because a sender's transaction that has notified
-    # can't be prepared.
+    # Don't sleep if two-phase commit is enabled, because senders would then use NOTIFY, and
+    # PostgreSQL refuses PREPARE TRANSACTION after a NOTIFY.
     " AND current_setting('max_prepared_transactions') = '0'"
     # Don't sleep if there is a `lock_timeout`. Senders probably have the same one, and then might
     # not notify: see `_CAN_WAIT`.
@@ -150,8 +151,8 @@ class SleepLock:
                 self._is_allowed = bool(allowed)
         if not self._is_allowed:
             return
-        # Don't sleep while there are rows that can't be sent yet. They need polls, and holding the
-        # lock would make busy senders notify in vain.
+        # Don't sleep while there are rows that can't be sent yet. The relay must keep polling for
+        # those, so taking the lock would only make senders notify for no benefit.
         ((self.is_held,),) = yield Sql(
             f"SELECT CASE WHEN {_IS_LISTENING} AND {_QUEUE_HAS_SPACE} AND NOT ({has_rows})"
             f" THEN pg_try_advisory_lock({_LOCK}) ELSE false END"

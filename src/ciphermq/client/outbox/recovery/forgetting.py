@@ -51,6 +51,9 @@ def _forget(seqs: list[int], until_ms: int, stays: str) -> Operation[tuple[int, 
 
 
 def _release_leftovers() -> Operation[None]:
-    """Delete the payloads that are left over where release 2.0.0b2 has removed failed entries."""
+    """Delete the payloads of failed messages that have no entry in the failed table any more.
+
+    Release 2.0.0b2 leaves the payloads behind when it removes such entries.
+    """
     yield Sql(LOCK)
     yield from failed_payloads.release()

@@ -61,7 +61,11 @@ class ResentMessages(msgspec.Struct, frozen=True):
 
 
 class _KeptRow(NamedTuple):
-    """A stored payload to resend. These tuples sort by age: `added_at` is the time in the id."""
+    """A kept payload to resend.
+
+    These tuples sort by age, because `added_at` is the first six bytes of the row's id, which are
+    its creation time.
+    """
 
     added_at: bytes
     added: int
@@ -207,12 +211,12 @@ def _routes_to(to: str) -> Operation[list[int]]:
 
 
 def _distrust_earlier_receipts(to: str, now_ms: int) -> Operation[tuple[int, int, Sql | None]]:
-    """Stop accepting receipts from `to` for earlier batches, and resend what lacks a receipt.
+    """Distrust receipts from `to` for the batches sent so far, and resend what lacks a receipt.
 
-    Returns three things: a time after all batches and receipts so far, the number of messages that
-    await a receipt, and the statement that resends the ones among them that have an ordering key.
-    The caller runs that statement after it has put back the lost messages, which come earlier in
-    their keys.
+    Returns a time that is later than all batches and receipts so far, the number of messages that
+    await a receipt, and an SQL statement. Messages with an ordering key are not resent here, but by
+    that statement. The caller runs it after putting back the lost messages, because those come
+    earlier in each key's order.
 
     The time comes from the tables, so it is by the relay's clock, like a receipt's `reached_ms`.
     """
@@ -221,7 +225,7 @@ def _distrust_earlier_receipts(to: str, now_ms: int) -> Operation[tuple[int, int
     owed = f"route IN ({numbers(routes)}) AND receipts > 0"
     (times,) = yield Sql(
         "SELECT max(sent_ms), (SELECT max(at_ms) FROM ciphermq_outbox_outcome),"
-        # a late receipt can still arrive for these
+        # Include failed messages, because a late receipt can still arrive for them.
         " (SELECT max(at_ms) FROM ciphermq_outbox_failed)"
         # Leave out delayed messages that are not due, because their `sent_ms` is in the future.
         f" FROM ciphermq_outbox_waiting WHERE {owed} AND due_ms <= $1::bigint",
@@ -277,9 +281,9 @@ def _add_done(done: _Done, to: str, since_ms: int) -> Operation[int]:
 def _add_kept(
     rows: list[_KeptRow], bases: list[bytes], done: _Done, to: str, now_ms: int
 ) -> Operation[int]:
-    """Append to `rows` the stored payloads with the ids `bases` that went to `to`.
+    """Append to `rows` the kept payloads that have one of the ids `bases`, and were sent to `to`.
 
-    Expired messages are left out, and their number is returned.
+    Expired messages are left out. Returns how many there were.
     """
     found = yield Sql(
         "SELECT DISTINCT k.seq, added, k.id, route, expires_ms, receivers, routing_key"
@@ -305,7 +309,9 @@ def _restore(
     Returns how many of their messages are now waiting, and how many of those were waiting already.
     """
     yield Sql(LOCK)
-    yield from _note_unfinished(to, since_ms)  # another call may have recorded that it has finished
+    # Record again that this `resend` is unfinished. A concurrent `resend` to the same receiver may
+    # have removed that record when it finished.
+    yield from _note_unfinished(to, since_ms)
     yield from kept_payloads.restore_keys(now_ms)
     found = yield Sql(
         "SELECT id, route, unsettled FROM ciphermq_outbox_waiting WHERE id = ANY ($1::bytea[])",

@@ -80,7 +80,9 @@ those requests must not make a message fail.
 """
 
 _PERMANENT_ERRORS: Final = (BadRequest, ConflictingDuplicate, ResourceLimit, *_UNSEALABLE)
-"""Errors that no retry can fix: the batch is too old, has expired, or has another batch's id."""
+"""Errors that no retry can fix, for example because the batch is too old or has expired, or because
+another batch has the same id.
+"""
 
 _ROUNDS_WITHOUT_RETRIES: Final = 16
 _EXPIRE_INTERVAL: Final = 1.0
@@ -153,8 +155,9 @@ class ActiveRelay:
         self._upkeep: tuple[float, object] = 0.0, None
         """When `run_upkeep` is next due, and the keys that the identity had at its previous run."""
         self._outdated_kept: deque[tuple[bytes, int]] = deque()
-        """The outdated encryption keys under which payloads are still kept for `resend`. Each key's
-        id comes with the `seq` of the last row that was re-encrypted.
+        """The outdated encryption keys that some payloads kept for `resend` still use, so that
+        those payloads must be re-encrypted. Each item is the key's id, and the `seq` of the last
+        row that was re-encrypted so far.
         """
         self._latest_ms = now_ms()
         self._times_checked = False
@@ -188,7 +191,10 @@ class ActiveRelay:
     # --- ending ---------------------------------------------------------------------------------
 
     def awaits_confirms(self) -> bool:
-        """Abandon the batches that the broker refuses for now, and return whether any remain."""
+        """Return whether a closing relay has batches in flight whose confirmation it can wait for.
+
+        Batches that the broker is temporarily refusing are abandoned first, and so don't count.
+        """
         self._abandon(self._refused())
         return bool(self.in_flight)
 
@@ -280,7 +286,8 @@ class ActiveRelay:
         """
         self._latest_ms = max(self._latest_ms, now := now_ms())
         if self._latest_ms - now > limits.CLOCK_SKEW * 1000:
-            return True  # the clock was set back
+            # This machine's clock was set back, so the relay must reload its state.
+            return True
         if not self._times_checked and self._parts.client.confirmed_now_ms():
             await self._in_thread(self._rows.database.write, reset_future_times(now))
             self._times_checked = True
@@ -289,7 +296,8 @@ class ActiveRelay:
         if self._loop.time() < due and keys == self._upkeep[1]:
             return False
         reader = self._rows.reader
-        reader.skipped = {}  # so that rows of another identity are logged again
+        # Forget which rows of other identities are being skipped, so that they are logged again.
+        reader.skipped = {}
         self.paused.errors.clear()
         confirmed_ms = self._parts.client.confirmed_now_ms()
         self._outdated_kept.clear()
@@ -513,9 +521,9 @@ class ActiveRelay:
     ) -> BatchToStore | None:
         """Encrypt and sign the `waiting` rows as one batch, or return None if they must wait.
 
-        `streams` has each route's sequence numbering, as the earlier batches of this commit have
-        left it, and whether some numbered batches are still unconfirmed. This method updates
-        `streams`.
+        The caller makes several batches before it commits them together, and `streams` carries the
+        state from one batch to the next. For each route, it has the sequence numbering so far, and
+        whether some numbered batches are still unconfirmed. This method updates `streams`.
         """
         if waiting.error is not None:
             raise waiting.error
@@ -724,9 +732,10 @@ async def seal_rows(
             waiting, sealed.data, firsts, stream.next, stream._replace(next=following)
         )
     if waiting.encrypted:
-        # The first message's headers leave no space for the header that carries the rows' ids and
-        # numbers. So seal the first row alone, with the row's id as the batch id, which preserves
-        # its messages' ids.
+        # The first message's own headers are so large that there is no space for the extra header
+        # that lists the rows' ids and sequence numbers. So make a batch of the first row alone,
+        # without that header. The row's id becomes the batch id, so its messages still get the ids
+        # that `add` has returned.
         waiting = waiting._replace(rows=rows[:1])
         sealed = await sealer.seal(
             waiting.body(), route, keys, waiting.expires_ms, batch_id=rows[0].id

@@ -36,8 +36,8 @@ def is_foreign(sealed_key: bytes, identity: Identity) -> bool:
         if not identity.keys.is_stored(header.receivers[0].key_id):
             identity.verifier.check_signer(parsed.chain, header.created_ms, now_ms())
     except CipherMQError as error:
-        # A subclass of `UntrustedSender` means that our own CA issued the certificate, so the key
-        # is not another deployment's.
+        # `UntrustedSender` itself means that the key was signed under an unknown CA, and so in
+        # another deployment. Its subclasses mean that our own CA issued the certificate.
         return type(error) is UntrustedSender
     return False
 
@@ -121,8 +121,8 @@ def cancel(store: OutboxStore[Any], rows: dict[bytes, int]) -> int:
 def hold_others(keys: list[bytes]) -> Operation[bool]:
     """Return whether other identities' rows may be blocking messages of ours.
 
-    That is so if a row that is encrypted with one of `keys` has the same ordering key as a blocked
-    row that is not.
+    `keys` are the ids of the other identities' encryption keys. The result is True if one of their
+    rows has the same ordering key as a blocked row of ours.
     """
     if not (keys and (yield from key_order.has_table())):
         return False

@@ -103,14 +103,16 @@ def review(
 
 
 def further_probes(silent: Sequence[int], policy: Receipts, now_ms: int) -> Operation[list[int]]:
-    """Return extra rows to resend on the `silent` routes, which return no receipts.
+    """Choose extra rows to resend as probes on the `silent` routes, which return no receipts.
 
-    Only routes that have messages with ordering keys get such probes. They are the route's overdue
-    rows that were sent longest ago.
+    A probe is a row that is resent to find out whether the receiver answers. Only routes that have
+    messages with ordering keys get extra probes. The probes are the route's overdue rows that were
+    sent longest ago.
     """
     routes = yield Sql(
         "SELECT DISTINCT id FROM ciphermq_outbox_route r WHERE id = ANY ($1::bigint[]) AND"
-        # With `route = r.id`, PostgreSQL may search the table through other backlogs.
+        # Compare with `>=`, because with `route = r.id` PostgreSQL may scan through the entries of
+        # other routes.
         f" id = (SELECT route FROM {key_order.TABLE} WHERE state < 2 AND route >= r.id"
         " ORDER BY route LIMIT 1)",
         list(silent),

@@ -41,8 +41,8 @@ class PausedRoutes:
     def confirmed(self, route: int) -> None:
         """Note that the broker has confirmed a batch of this route.
 
-        If the route had failed before, it has now recovered, and two more routes may resume at
-        once.
+        If the route had failed before, it has now recovered. The cause may be gone for other paused
+        routes too, so two of them may resume without waiting for their turn.
         """
         if route not in self.until and self.errors.pop(route, None) is not None:
             self._credit += 2

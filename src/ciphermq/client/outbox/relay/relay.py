@@ -445,8 +445,9 @@ class Relay:
         return await self._database.prepare_sleep(self._rows.keys.has_rows)
 
     def _notified(self) -> None:
-        # A sender of an older release doesn't notify for a commit that closely follows another.
-        # So poll once more before sleeping.
+        # After a notification, poll once more before sleeping again. A sender of an older release
+        # doesn't notify for a commit that closely follows another, so that commit's rows would be
+        # found late.
         self._must_poll_once = True
         self._wake()
 
@@ -456,8 +457,8 @@ class Relay:
             return
         active.polls.expect_rows()
         # If the relay is already woken, or is pausing briefly to let rows accumulate, it will query
-        # soon anyway. Skipping the call then saves a busy application from waking the event loop
-        # for each commit.
+        # soon anyway. Not setting the event then saves a busy application from waking the event
+        # loop for each commit.
         if not (self._changed.is_set() or active.polls.lingers(self._loop.time())):
             with suppress(RuntimeError):  # the loop is closed
                 self._loop.call_soon_threadsafe(self._changed.set)

@@ -34,19 +34,24 @@ class RelayKeys:
     def __init__(self, database: RelayDatabase) -> None:
         self.has_table = False
         self.has_work = False
-        """Whether the next call of `routes_to_send` should come without a pause."""
+        """Whether `routes_to_send` has left work undone, so that the relay should call it again
+        without a pause.
+        """
         self._database = database
         self._keeps = False
         self._check_at = -math.inf
         self._checked = b""
-        """The hash of the last ordering key that the current pass has checked."""
+        """The relay goes through all ordering keys, a page at a time, to find those that are still
+        blocked by messages that have ended. This is the hash of the last key that it has checked.
+        """
         self._checked_hold = 0
-        """The `seq` of the last entry that the current pass has checked for leftover holds. See the
-        module `key_holds`.
+        """The relay also goes through the table of failed messages, a page at a time, to find
+        leftover entries that block ordering keys (see `key_holds`). This is the `seq` of the last
+        entry that it has checked.
         """
         self._unchecked = {"keys", "holds"}
-        """The checks that have not yet gone through their whole table once since this relay became
-        active.
+        """Which of the two page-by-page checks above have not yet reached the end of their table
+        since this relay became active.
         """
 
     @property

@@ -152,8 +152,8 @@ class _StoredStream(msgspec.Struct):
     dropped: Spans = ()
     next: int = 1
     sealed: dict[int, int] = msgspec.field(default_factory=dict)
-    """The first sequence number of each stored, unconfirmed batch that has numbers, by the batch's
-    `seq`.
+    """For each stored, unconfirmed batch whose messages are numbered, its first sequence number.
+    The dict's key is the batch's `seq`.
     """
 
 
@@ -167,7 +167,9 @@ class BatchToStore(NamedTuple):
     began: int
     """The route's next unused sequence number before this batch."""
     stream: RouteStream | None
-    """The route's sequence numbering after this batch, or None if the batch doesn't use it."""
+    """The state of the route's sequence numbers after this batch, or None if the batch doesn't use
+    that state.
+    """
     left_out: Mapping[str, RevokedKey] = MappingProxyType({})
     """The route's receivers that the batch leaves out, because they are revoked."""
 
@@ -275,9 +277,10 @@ class OutboxTables:
                 f"their way: relay them as {names[0]!r}, not as {self._name!r}"
             )
         if names != [self._name]:
-            # The Outbox now has another sender. Receivers track sequence numbers for each sender.
-            # If the new sender reported the former sender's numbers as confirmed, receivers would
-            # report them as missing.
+            # The Outbox now sends as another client than before. Each batch tells receivers which
+            # sequence numbers the broker has confirmed, and receivers track those for each sender.
+            # If the new sender listed the former sender's numbers, receivers would report them as
+            # missing.
             yield Sql("UPDATE ciphermq_outbox_stream SET since = next_number")
         yield Sql("DELETE FROM ciphermq_outbox_sender")
         yield Sql("INSERT INTO ciphermq_outbox_sender VALUES ($1::text)", self._name)
@@ -301,8 +304,9 @@ class OutboxTables:
         # If one batch of a route must be encrypted anew, so are all of the route's batches.
         # Otherwise later batches would overtake it.
         stale = {row.route for row in sealed if row.is_stale}
-        # `resend` may have put earlier messages back in front of a row that is already in a batch.
-        # That batch must be dropped too, so that the row waits for them.
+        # `resend` may have put back earlier messages with the same ordering key as a row that is
+        # already in a stored batch. That batch must be dropped too, so that the row waits for those
+        # messages.
         if self.keys.has_table:
             stale |= yield from key_order.routes_of_held([n for row in sealed for n in row.kept])
         if firsts := [row.kept[0] for row in sealed if row.kept]:
@@ -546,7 +550,11 @@ def _drop_sealed(row: SealedRow) -> Operation[None]:
 
 
 def _skip_to(route: int, first: int) -> Operation[None]:
-    """Skip a route's sequence numbers up to `first`, so that none is reported as confirmed."""
+    """Advance a route's sequence numbering to `first`.
+
+    The skipped numbers are recorded as dropped, so that no later batch tells the receiver that the
+    broker has confirmed them.
+    """
     found = yield Sql(
         "SELECT since, dropped, next_number FROM ciphermq_outbox_stream"
         " WHERE route = $1::bigint AND next_number < $2::bigint",
@@ -568,9 +576,10 @@ def _drop_numbers(route: int, since: int, earlier: str, span: tuple[int, int]) -
 
 
 def _missed(sealed: Sequence[BatchToStore]) -> dict[str, tuple[int, RevokedKey, int]]:
-    """Return what each revoked receiver misses of these batches.
+    """Count the messages that each revoked receiver won't get, because these batches leave it out.
 
-    Each value is (one of the receiver's routes, its revoked key, the number of messages).
+    The result has a tuple for each receiver's name: (one of the receiver's routes, its revoked key,
+    the number of messages).
     """
     missed: dict[str, tuple[int, RevokedKey, int]] = {}
     for batch in sealed:

@@ -39,8 +39,8 @@ if TYPE_CHECKING:
 _PREFETCH: Final = 64
 _PRUNE_INTERVAL: Final = 60.0
 _REVIEWED_TOGETHER: Final = 4
-"""How many routes with overdue receipts are handled in one iteration of the relay. Their resent
-messages then leave half of that iteration's batches to other routes.
+"""How many routes with overdue receipts are handled in one iteration of the relay. An iteration
+makes up to eight batches, so this leaves about half of them for routes with new messages.
 """
 
 _log = get_logger("client")
@@ -116,7 +116,7 @@ class ReceiptTracker:
 
     @property
     def started(self) -> bool:
-        """Whether the Outbox is known to use receipts."""
+        """Whether the task that reads receipts has been started."""
         return self._task is not None
 
     def start(self) -> None:
@@ -156,14 +156,18 @@ class ReceiptTracker:
         lost = bool(self._store)
         if lost and not self._schedule.accepts_loss(self._loop.time()):
             return False
-        # Do this before saving the new store id, so that the next relay repeats it after a crash.
+        # Resend the rejected messages that block their ordering keys before saving the new store
+        # id. After a crash in between, the next relay then notices the loss again, and repeats this
+        # step.
         if lost:
             await self._retry_holding()
         await self._write(overdue.use_store(store, lost=lost))
         self._store, self._review_at = store, 0.0
         if lost:
             self._declared = False
-            self._overdue.clear()  # the next review must find all routes
+            # All messages without a receipt are now due for resending. So discard the list of
+            # overdue routes, and let the next `review` make a new one.
+            self._overdue.clear()
             _log.warning("the broker has lost its data: resending all messages without a receipt")
         return lost
 
@@ -182,7 +186,11 @@ class ReceiptTracker:
 
     @property
     def may_have_missed_loss(self) -> bool:
-        """Whether a new batch may reach a broker that `notice_loss` has not checked yet."""
+        """Whether the relay must wait for `notice_loss` before it makes a new batch.
+
+        In an Outbox with receipts, that is so until `notice_loss` has checked, on the current
+        connection, whether the broker has lost its data.
+        """
         # If the client is closed, let the relay go on and make a batch: the failed attempt to send
         # it is what ends the relay.
         if not self.started or self._context.connection.closed:

@@ -51,8 +51,8 @@ an uncommitted transaction may have rows that are encrypted with it.
 
 _SEARCH_PAUSE: Final = 10
 """The relay skips the rows of other identities. No index leaves those rows out, so searching past
-them can be slow. After a search that has found no other rows, the route is not searched again for
-this many times the search's duration.
+them can be slow. If a search finds only such rows on a route, the relay pauses before it searches
+that route again. The pause is the search's duration multiplied by this number.
 """
 
 _COLUMNS: Final = (
@@ -329,7 +329,8 @@ class RowReader:
 
         Each key's id comes with the name of a table that has rows encrypted with it. This method
         also deletes the keys that have long been unused, and the payloads that are unneeded or have
-        expired by `confirmed_ms`.
+        expired. `confirmed_ms` is the current time if the broker's clock agrees with it, and
+        otherwise 0, so that nothing expires.
         """
         outdated = []
         for key_id, table in self._database.write(_used_keys(confirmed_ms)):
@@ -447,10 +448,12 @@ def _used_keys(confirmed_ms: int) -> Operation[list[tuple[bytes, str]]]:
         _log.warning("the outbox's tables are not migrated", reason=failed_payloads.NOT_MIGRATED)
         unpinned = (
             # This role can't read the table of failed payloads, but another role may have rows
-            # there. Such rows' keys are marked with this `made_ms`, so leave those keys alone.
+            # there. The encryption keys of such rows have the special time `PINNED_MS` in their
+            # column `made_ms`, so leave those keys alone.
             f" AND made_ms <> {failed_payloads.PINNED_MS}"
         )
-    # Reset `made_ms` if it is in the future. Either a clock was ahead, or the time was set there to
+    # A key's creation time, `made_ms`, is reset to now if it is in the future, so that the key can
+    # become old enough to delete. Either a clock was ahead, or the time was set to `PINNED_MS` to
     # protect the key for failed payloads that are now gone.
     yield Sql(f"UPDATE ciphermq_outbox_key SET made_ms = {now:d} WHERE made_ms > {now:d}{unpinned}")
     yield Sql(

@@ -83,8 +83,9 @@ def retain(condition: str, now_ms: int) -> Operation[None]:
         f"FROM ciphermq_outbox_waiting WHERE {condition} AND id IS NOT NULL"
         f" AND data_key IS NOT NULL AND (expires_ms = 0 OR expires_ms > {now_ms:d})"
     )
-    # Each `retry` of a part of a row makes a copy of the row, and PostgreSQL refuses to upsert the
-    # same key twice in one statement. So only the first copy is selected.
+    # Retrying only some of a row's messages makes a copy of the row, so several waiting rows can
+    # have the same id and route. But PostgreSQL refuses to upsert the same key twice in one
+    # statement. So only the first copy is selected.
     yield Sql(
         f"INSERT INTO ciphermq_outbox_retained (attempts, {_COLUMNS})"
         f" SELECT attempts, {_COLUMNS} FROM ciphermq_outbox_waiting"
@@ -118,7 +119,7 @@ def release(bases: list[bytes] | None = None) -> Operation[None]:
     unneeded = (
         "DELETE FROM ciphermq_outbox_retained AS k WHERE NOT EXISTS (SELECT 1"
         " FROM ciphermq_outbox_failed f WHERE f.id = k.id AND f.route = k.route"
-        # an entry that only blocks a key has the count 0
+        # An entry with the count 0 is no failure, and only blocks an ordering key.
         " AND f.code <> 'cancelled' AND f.count > 0)"
     )
     named = f"{unneeded} AND k.id = ANY ($1::bytea[])"

@@ -44,8 +44,8 @@ _HAS_ROWS: Final = (
     f"coalesce((SELECT data_key FROM {TABLE} r WHERE r.data_key >= k.id ORDER BY data_key LIMIT 1)"
     " = k.id, 1 = 0)"
 )
-"""The SQL condition that some kept payload is encrypted with the key ``k``. It avoids EXISTS, for
-which PostgreSQL may read a whole week's rows for each key.
+"""The SQL condition that some kept payload is encrypted with the key ``k``. It avoids EXISTS, with
+which PostgreSQL may read all kept payloads, by default a week's worth, for each key.
 """
 
 USED_KEYS: Final = f"SELECT id, sealed FROM {KEY_TABLE} k WHERE {_HAS_ROWS}"
@@ -64,9 +64,9 @@ def keep(
 ) -> Operation[None]:
     """Keep the payloads of the rows whose receipt has come, before those rows are deleted.
 
-    `waiting` and `failed` have the `seq` values of waiting rows and of failed entries. `redriven`
-    has the ids of payloads that are already kept, and whose messages were first rejected and are
-    now done. Those payloads only get a new timestamp.
+    `waiting` and `failed` name those rows by their `seq`, in the waiting table and in the failed
+    table. `redriven` has the ids of messages that were rejected earlier, and are done now. Their
+    payloads are already kept, and only get a new timestamp.
     """
     if redriven:
         those = "WHERE id = ANY ($1::bytea[])"
@@ -117,7 +117,8 @@ def restore(rows: Mapping[int, Bitmap]) -> Operation[set[int]]:
         f"SELECT seq, id, route FROM {TABLE} WHERE seq = ANY ($1::bigint[])", list(rows)
     )
     yield from recovered.note((base, route) for _, base, route in found)
-    # Each row gets `attempts` 1, so it keeps its sequence numbers and is marked as resent.
+    # Set `attempts` to 1 in each row. The relay then treats the row as sent before: it keeps the
+    # row's sequence numbers, and marks the batch as resent.
     insert = (
         f"INSERT INTO ciphermq_outbox_waiting (attempts, receipts, settled, unsettled, {_COLUMNS})"
         f" SELECT 1, 1, count - messages, bits, {_COLUMNS} FROM unnest($1::bigint[], $2::bigint[],"

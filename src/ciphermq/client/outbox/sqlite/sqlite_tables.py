@@ -377,7 +377,8 @@ class SqliteRelayDatabase:
         return 0
 
     def watching(self, condition: str, wake: Callable[[], None]) -> AbstractContextManager[float]:
-        # Polling here would hardly be cheaper than the relay's own poll.
+        # Don't poll on the relay's behalf. In SQLite that would hardly be cheaper than the relay's
+        # own poll, so let the relay sleep only until its next poll.
         return nullcontext(polling.OUTBOX_POLL)
 
     def renew(self) -> None:

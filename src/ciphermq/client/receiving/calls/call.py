@@ -51,7 +51,7 @@ class HandlerCall:
     on calls that are still waiting to start.
     """
 
-    # The worker sets these attributes.
+    # The worker that makes the call sets the next two attributes.
     has_waited = False
     """Whether an async call has been suspended at least once, so that the event loop could run."""
     cancel_task: Callable[[], object] | None = None
@@ -59,7 +59,7 @@ class HandlerCall:
     times out.
     """
 
-    # A service sets these attributes.
+    # The remaining attributes are set by a `Service`, for its own calls.
     handler_name = ""
     """The name of the handler's function, for the log."""
     handler_timeout = 0.0
@@ -69,13 +69,11 @@ class HandlerCall:
     several handlers have in common.
     """
     is_working = False
-    """Whether the handler's work or its commit is under way. With `transaction=False`, whether the
-    function is running or its outcome is being recorded.
+    """Whether the handler or its commit is running now. For a handler with `transaction=False`, the
+    recording of its outcome takes the place of the commit.
     """
     has_succeeded = False
-    """Whether a function with `transaction=False` has returned normally, and so must not run
-    again.
-    """
+    """Whether a handler with `transaction=False` has returned, and so must not run again."""
     thread: int | None = None
     """The id of the thread that makes the call, or None for an async call."""
     cancel_work: Callable[[], object] | None = None

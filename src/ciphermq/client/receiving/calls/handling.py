@@ -44,10 +44,12 @@ def _check_takes_message(argument: str, given: object) -> None:
         raise UsageError(
             f"{argument} must be a function that takes a message, not a {type(given).__name__}"
         )
-    # An annotation may name what only type checkers import. 3 is `annotationlib.Format.FORWARDREF`.
+    # Since Python 3.14, `signature` evaluates annotations, which fails for a name that is imported
+    # only for type checkers. The format 3, `annotationlib.Format.FORWARDREF`, tolerates such names.
     options: dict[str, Any] = {"annotation_format": 3} if sys.version_info >= (3, 14) else {}
     try:
-        # A decorator may supply further arguments of the function that it wraps.
+        # Check the decorator's own signature, not the wrapped function's. A decorator may supply
+        # that function's further arguments itself.
         inspect.signature(given, follow_wrapped=False, **options).bind(None)
     except TypeError as error:
         raise UsageError(f"{argument} can't be called with a message alone: {error}") from None

@@ -45,9 +45,10 @@ from ciphermq.protocol.retry_policy import Reject, Retry, RetryPolicy
 _log = get_logger("client")
 
 _COUNTED_MESSAGES: Final = 4096
-"""Failed attempts are remembered for this many messages besides those that the receiver holds. A
-message's count must survive a lost connection. But the message may never be redelivered to this
-receiver, so the number of counts needs a limit.
+"""For how many messages the count of failed attempts is remembered, in addition to the messages
+that the receiver holds now. A count must outlive its delivery, because the message is redelivered
+after a lost connection. But the message may never come back to this receiver, so the number of
+counts needs a limit.
 """
 
 _WARNING_INTERVAL: Final = 60.0
@@ -124,8 +125,9 @@ class KeyOrder:
         self._warn_at = -math.inf
         self._note_arrivals_at = -math.inf
         self._old_positions = range(0)
-        """The positions of the messages that had already arrived at the last `_note_arrivals`. Its
-        next run reports those of them that are still waiting or running.
+        """The positions, in the order of delivery, of the messages that arrived between the last
+        two calls of `_note_arrivals`. If such a message is still waiting or running at the next
+        call, that call tells the gap detector that the message has arrived.
         """
 
     # --- in the workers -------------------------------------------------------------------------
@@ -303,8 +305,9 @@ class KeyOrder:
         # A message that timed out has not failed if its commit was already under way, and
         # succeeded.
         failed = (settling.nacked | settling.timed_out) & ~settling.committed & message.bits
-        # After a failure or a redelivery, this same message is waiting at the front of its ordering
-        # key's queue. We keep `first` only in that case.
+        # `first` is the next waiting message with this ordering key. After a failure or a
+        # redelivery, that is the call's own message again. Only that case matters below, so
+        # otherwise we set `first` to None.
         if first is not None and identity_of(first.message) != identity_of(message):
             first = None
         if not failed:
@@ -314,7 +317,9 @@ class KeyOrder:
         elif first is not None and first.position == position:
             if self._reject_if_exhausted(first):
                 return
-        elif not settling.delivery.lost:  # it was rejected, or requeued since all handlers hung
+        elif not settling.delivery.lost:
+            # The message is not kept for a retry here. It was rejected, or it was requeued at the
+            # broker because all handlers had hung.
             if not call.is_overdue:
                 self._failures.pop(identity_of(message), None)
             self._free_after_reject(key)
@@ -428,8 +433,10 @@ class KeyOrder:
             self._buffer.requeue_put_back()
 
     def _note_arrivals(self, now: float) -> None:
-        """Tell the detector of missing messages about those that have been waiting or running here
-        for long, so that it doesn't report them as missing.
+        """Tell the gap detector about the messages that have long been waiting or running here.
+
+        The detector normally learns of a message only when it is settled, and would otherwise
+        report these messages as missing.
         """
         gaps = self._buffer.gaps
         if gaps is None or now < self._note_arrivals_at:

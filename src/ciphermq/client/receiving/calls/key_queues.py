@@ -106,8 +106,9 @@ class KeyQueues:
         return self._ready[0]
 
     def hold(self, keys: list[Hashable]) -> None:
-        """Mark ordering keys that are now free as busy. A key stays busy until `free` has been
-        called as often as the key occurs in `keys`.
+        """Mark these ordering keys as busy. None of them may be busy already.
+
+        A key stays busy until `free` has been called as often as the key occurs in `keys`.
         """
         self._busy.update(Counter(keys))
         self._ready = sorted(each for each in self._ready if each.key not in self._busy)

@@ -109,8 +109,9 @@ class QueueOrder:
         for call in calls:
             del self._calls[call.key]
         messages = [each for call in calls for each in (call.message, *call.redeliveries)]
-        # If the receiver takes no more messages, it may have requeued its buffer already. Messages
-        # that were put back there would be stuck, so we release them to the broker.
+        # A receiver that is suspended or stopping may already have requeued the messages in its
+        # buffer. Messages that we put back into the buffer now would be stuck, so we release them
+        # to the broker instead.
         if self._loop.takes_nothing:
             for message in messages:
                 message.release()

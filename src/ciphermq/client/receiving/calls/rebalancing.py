@@ -54,9 +54,10 @@ class Rebalancer:
         self._limit: int | None = None
         """The limit on the prefetch, in messages, or None if no backlog has been released yet."""
         self._running_at_release: list[HandlerCall] = []
-        """The calls that were running when the backlog was last released. A release starts a new
-        consumer at the broker, whose prefetch doesn't count these calls' messages. So we deduct the
-        calls from the limit.
+        """The calls that were running when the waiting messages were last released to other
+        consumers. Such a release starts a new consumer at the broker, whose prefetch doesn't count
+        these calls' messages. So we deduct the number of these calls from the limit on the
+        prefetch.
         """
         self._watching: asyncio.Task[None] | None = None
 

@@ -61,8 +61,8 @@ class CallOptions(NamedTuple):
     batch: int = 1
     """The most messages that share a transaction. Above 1, a call may be a `SharedCall`."""
     usable_slots: Callable[[], int] | None = None
-    """Returns how many calls could run now. If this function is given and there is no `key`, the
-    receiver releases a backlog to the queue's other consumers.
+    """A function that returns how many calls could run now. If it is given and there is no `key`, a
+    receiver that falls behind releases its waiting messages to the queue's other consumers.
     """
 
 
@@ -171,7 +171,8 @@ class HandlerScheduler:
             for member in call.members:
                 settling, bits = member.message.settling, member.message.bits
                 if call.state is CallState.TIMED_OUT or settling.committed & bits:
-                    self._finish(member, settlements.ACK)  # after a timeout, the ack doesn't count
+                    # After a timeout, this only ends the member's call, and the ack has no effect.
+                    self._finish(member, settlements.ACK)
                     continue
                 if call.failed:
                     settling.unshared |= bits
@@ -207,7 +208,9 @@ class HandlerScheduler:
         if call.is_overdue:
             self._timer.check_soon()
         if call.state is CallState.TIMED_OUT:
-            call.message.nack()  # only a message that an Inbox stores is still unsettled
+            # The timeout has already requeued the message, unless the Inbox stores its payload. So
+            # this nack affects only such a stored message.
+            call.message.nack()
         return not call.timed_out
 
     # --- in any thread --------------------------------------------------------------------------

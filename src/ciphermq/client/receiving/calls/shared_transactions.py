@@ -37,7 +37,9 @@ one. PostgreSQL takes a second to find each deadlock."""
 _PAUSE_IN_TIMEOUTS: Final = 10
 
 _UNMEASURED_CALL: Final = 0.1
-"""Seconds that a call is assumed to take at the start of a backlog."""
+"""How many seconds a handler call is assumed to take while there is no recent measurement. This
+limits the number of messages in the first transaction of a backlog.
+"""
 
 _PLANNED_SHARE: Final = 0.8
 """The fraction of `SHARED_TRANSACTION_TIME` that a transaction is planned to fill. We plan for less
@@ -50,8 +52,8 @@ transactions start small again, because the next backlog may have slower jobs.
 """
 
 _SLOW_CALL: Final = 1.0
-"""A call with its own transaction that takes longer than this many seconds is slow because of its
-handler, and not just because of its commit.
+"""If a call with a transaction of its own takes longer than this many seconds, its handler is slow,
+and not just its commit. Sharing a transaction would not help then, so it is not tried.
 """
 
 _log = get_logger("client")

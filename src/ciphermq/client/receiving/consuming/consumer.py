@@ -169,7 +169,7 @@ class QueueSubscription:
         )
 
     def renew(self) -> None:
-        """Tell the broker that all unacked messages are still wanted."""
+        """Restart the broker's ack timeout for all unacked messages, to avoid their redelivery."""
         for consumer in self._all_consumers():
             if consumer.connection.alive:
                 consumer.renew()
@@ -239,7 +239,10 @@ class QueueSubscription:
         return {each.batch for each in held if each.transient}
 
     def requeue_buffered(self, keep: Container[bytes]) -> None:
-        """Requeue the deliveries that were not taken, without counting a delivery attempt."""
+        """Requeue the deliveries that are still in the buffer, without counting a delivery attempt.
+
+        Deliveries whose `batch` (sender and id) is in `keep` stay in the buffer.
+        """
         for delivery in self._buffer:
             if delivery.batch not in keep:
                 delivery.requeue_later(delivery.live, delay=None, tried=False)
@@ -300,8 +303,9 @@ class QueueSubscription:
                 # The cancel above may have timed out. Make sure that the broker doesn't go on
                 # delivering messages that nobody takes.
                 consumer.connection.abandon(consumer.number)
-                # If `suspend` is still in progress, its CANCEL frame leaves the messages unacked.
-                # Mark the consumer as cancelled, so that they are requeued below.
+                # A `suspend` may still be in progress. It cancels the consumer without returning
+                # the unacked messages to the queue. So mark the consumer as cancelled, and
+                # `_requeue_retired` below requeues those messages.
                 consumer.retired |= self._must_retire
             self._requeue_retired()
             self._context.connection.remove_listener(self)
@@ -319,7 +323,8 @@ class QueueSubscription:
                 if self._must_retire:
                     await self._retire_for_suspension()
                     continue
-                if self.standby and self._served is not None:  # the broker revoked the consumer
+                if self.standby and self._served is not None:
+                    # The broker has ended our exclusive consumer after an ack timeout.
                     await self._yield_to_standbys()
                     continue
                 if connection is None or connection is self._served or not self._wants_consumer:
@@ -367,8 +372,9 @@ class QueueSubscription:
                     queue=self.queue,
                     reason=str(error),
                 )
-            # A connection that is being replaced stays open until its subscriptions have moved to
-            # the new one. A standby has no consumer to move, so clear `_served`.
+            # `_served` is the connection that our consumer is on, and a connection that is being
+            # replaced stays open until that consumer has moved to the new one. A standby has no
+            # consumer to move, so clear `_served`.
             self.standby, self._served = True, None
             delay = min(delay, STANDBY_INTERVAL)
         elif refusals == _QUIET_REFUSALS:
@@ -388,7 +394,9 @@ class QueueSubscription:
     async def _start_placeholder(self, connection: BrokerConnection) -> None:
         if self._placeholder is None and connection.hello.takes_transient:
             placeholder = ConsumerDeliveries(connection, CreditWindow(0))
-            with suppress(CipherMQError):  # if this fails, suspend without a placeholder
+            # The placeholder is a consumer that takes no messages. It is optional, so carry on
+            # without one if the broker refuses it.
+            with suppress(CipherMQError):
                 await connection.consume(self.queue, f"paused-{self._instance}", 0, placeholder)
                 self._placeholder = placeholder
 
@@ -461,9 +469,10 @@ class QueueSubscription:
         # `_consume_on` resumes, because the application may get its first message before that.
         self.ack_timeout = consumer.ack_timeout
         if self.exclusive:
-            # The broker accepts an exclusive consumer only when earlier consumers have no stored
-            # message unacked. So if our earlier consumers still seem to hold such messages, the
-            # broker has taken them back after the ack timeout. It doesn't report that to a
+            # The broker accepts an exclusive consumer only when no earlier consumer has unacked
+            # messages, apart from transient (unstored) ones. It has just accepted ours. So if our
+            # earlier consumers still seem to hold such messages, the broker has taken those back
+            # after the ack timeout. We had no notice of that, because the broker sends none to a
             # cancelled consumer.
             for former in self._consumers:
                 if not all(each.transient for each in former.held.values()):
@@ -473,9 +482,10 @@ class QueueSubscription:
             _log.info("the standby has taken over", queue=self.queue)
         placeholder = self._placeholder
         if placeholder and placeholder.connection.alive and consumer.switches is not None:
-            # `switches` counts how often the queue has changed consumers. The broker reports one
-            # less if the queue has another consumer, which could take messages unnoticed. Here that
-            # is our own placeholder, which takes none, so add the 1 back.
+            # `switches` counts how often the queue has changed consumers. If the queue already has
+            # another consumer, the broker deliberately reports one less, so that we notice that
+            # consumer. Here the other consumer is our own placeholder, which takes no messages. So
+            # add the 1 back.
             consumer.switches += bool(consumer.switches or self.counts.switches)
         self.counts.follow(consumer)
 

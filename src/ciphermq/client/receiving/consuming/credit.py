@@ -13,7 +13,9 @@ from ciphermq._common import limits
 from ciphermq.errors import RemoteProtocolError
 
 FIRST_CREDIT: Final = 64  # limit
-"""How many messages a receiver asks for before it knows their size. They take at most 64 MiB."""
+"""How many messages a receiver asks for before it knows their size. Even at the largest size,
+that many messages take only 64 MiB.
+"""
 
 
 _SMOOTHING: float = 7 / 8
@@ -24,8 +26,8 @@ _EARLY_TOP_UP_BYTES: Final = limits.SEND_BATCH // 2
 """Ask the broker for more messages early if they would take at least this many bytes, since one
 more frame then costs little in comparison.
 
-A prefetch holds only four full batches. A receiver that asked for more only after finishing three
-of them would have to wait for the next batch.
+The default prefetch of 4,096 messages holds only four full batches of 1,024. A receiver that
+asked for more only after finishing three of them would sit idle until the next batch arrived.
 """
 
 
@@ -36,8 +38,9 @@ class CreditWindow:
         """Allow at most `prefetch` messages, and about `budget` bytes, to be unacked."""
         self._prefetch = prefetch
         self._step = prefetch
-        """The initial prefetch. It limits how many free places must add up before more credit is
-        given, so that a raised prefetch doesn't make credit rarer.
+        """The prefetch that this window began with. Credit is given in steps of about half the
+        prefetch. If the prefetch is raised later, the steps are still computed from this value, so
+        that the broker doesn't get credit less often.
         """
         self._budget = budget
         self._average_size = 0.0
@@ -95,11 +98,11 @@ class CreditWindow:
         return self.top_up()
 
     def top_up(self) -> int:
-        """Return the credit to give now, and count it as promised.
+        """Return how many more messages to allow the broker now, and add them to `promised`.
 
         To save frames, credit is given only once it adds up to half of `target()` or of the initial
-        prefetch, whichever is smaller. An eighth is enough if that many messages take
-        `_EARLY_TOP_UP_BYTES` bytes.
+        prefetch, whichever is smaller. For large messages an eighth is enough: that applies once
+        the credit to give is worth `_EARLY_TOP_UP_BYTES` bytes.
         """
         target = self.target()
         # `promised` is negative if a batch had more messages than the credit allowed. The broker

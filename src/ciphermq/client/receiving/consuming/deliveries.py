@@ -73,7 +73,9 @@ class ConsumerDeliveries:
         self.switches: int | None = None
         """How often the queue had changed consumers before this one started. See `Ok.switches`."""
         self.consumed_ms = 0
-        """The broker's start time if the queue had been consumed before that time, or else 0."""
+        """The time at which the broker last started, if it had delivered messages from this queue
+        before that start. Otherwise 0.
+        """
         self.started_ms = 0
         """When the consumer started, by the broker's clock, or 0 if an older broker has not
         reported it.
@@ -119,7 +121,9 @@ class ConsumerDeliveries:
         delivery = BrokerDelivery(self, frame)
         if not delivery.live:
             raise RemoteProtocolError("the broker delivered none of the messages of a batch")
-        if frame.tag < FIRST_TRANSIENT_TAG:  # `switches` ignores batches that aren't stored
+        # Only a stored batch counts as this consumer's first delivery, because the broker ignores
+        # transient batches when it counts how often the queue changes consumers.
+        if frame.tag < FIRST_TRANSIENT_TAG:
             self.had_delivery = True
         if self._credit is not None:
             self._credit.delivered(delivery.live.bit_count(), len(frame.sealed))
@@ -182,7 +186,8 @@ class ConsumerDeliveries:
         """
         if len(self.held) > 1:
             return limits.ACK_LINGER
-        if not self.number:  # a fetch, after which no more deliveries come
+        if not self.number:
+            # These deliveries came from a fetch request, so no more will follow.
             return 0.0
         before, self._last_lone_ack = self._last_lone_ack, clock.source.monotonic()
         return limits.ACK_LINGER if self._last_lone_ack - before < limits.ACK_LINGER else 0.0
@@ -217,8 +222,9 @@ class ConsumerDeliveries:
         for tag in sorted(self.held):
             self.connection.ack(tag, _NO_MESSAGES)
             if self._ack_timeout_ms is not None and tag > self._settled_tag:
-                # A broker that is new enough to report its ack timeout knows that the later
-                # deliveries only wait behind this one. They need no renewal of their own.
+                # A newer broker, which we recognise by its reporting the ack timeout, knows that
+                # the later deliveries only wait behind this one. So it needs no separate renewal
+                # for those.
                 break
 
     def set_prefetch(self, prefetch: int) -> None:

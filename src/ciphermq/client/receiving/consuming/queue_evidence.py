@@ -52,11 +52,13 @@ class QueueEvidence:
         self.switches_before = 0
         """How often the queue had changed to a different consumer before `since_ms`."""
         self.consumed_ms = 0
-        """Messages published up to this time may have gone to other consumers before the broker
-        last restarted.
+        """The time of the broker's last start, if the queue had been consumed before it, or else 0.
+        Messages that were published before this time may have gone to other consumers.
         """
         self.contested = False
-        """Whether other consumers may have had deliveries. Whoever acts on this flag resets it."""
+        """Whether other consumers may have taken messages from the queue. The check for missing
+        messages resets this flag once it has taken them into account.
+        """
         self.skew_ms = 0
         """How far the broker's clock is ahead."""
         self.sees_others = False
@@ -81,16 +83,19 @@ class QueueEvidence:
         self._consumer: ConsumerDeliveries | None = None
 
     def follow(self, consumer: ConsumerDeliveries) -> None:
-        """Note what the broker said about the queue when it started this receiver's consumer."""
+        """Note what the broker reported about the queue on starting this receiver's consumer."""
         last, self._consumer = self._consumer, consumer
         switches, former = consumer.switches, self._most
         if last is not None and last.consumed_ms != consumer.consumed_ms:
-            former = self.unanswered  # the broker has restarted, and counts from 0
+            # The broker has restarted, and counts the queue's changes of consumer from 0 again.
+            # Only our own unanswered attempts to consume can explain changes since then.
+            former = self.unanswered
         self.unanswered = 0
         self.max_tries = None
         self.skew_ms = consumer.connection.skew_ms
-        # Measure the clock difference again with the broker's time at the consumer's start, because
-        # either clock may have been set since the connection began.
+        # The broker reports its time when it starts a consumer. Use that to measure the difference
+        # between its clock and ours again, because either clock may have been set since the
+        # connection began.
         if consumer.started_ms:
             self.skew_ms = consumer.started_ms - now_ms()
         self.sees_others = switches is not None
@@ -100,8 +105,9 @@ class QueueEvidence:
             self.switches_before, self.untouched = switches or 0, not switches
             self.since_ms, self.consumed_ms = now_ms(), consumer.consumed_ms
         elif self._had_others or (switches or 0) > former:
-            # Other consumers have used the queue. `_had_others` covers those that we noticed
-            # earlier, because a restarted broker counts consumer changes from 0 again.
+            # Other consumers have used the queue. `_had_others` remembers that we noticed such
+            # consumers earlier. The broker's count of consumer changes can't show that after a
+            # restart, because it begins at 0 again.
             self.contested = True
 
     @property
@@ -147,8 +153,9 @@ class QueueEvidence:
         empty = row.get("messages_ready") == 0 == row.get("messages_unacked")
         if self.sees_others:
             switches = _number(row, "switches")
-            # The broker counts a change of consumer at our first delivery, which may still be on
-            # its way. Allow for that change, unless the queue is empty and we have had no delivery.
+            # Our own first delivery raises the broker's count of consumer changes by one, and
+            # `_most` allows for that. But if the queue is empty and we have had no delivery, none
+            # can be on its way to us, so that one change would be another consumer's.
             others = switches > self._most - (empty and not consumer.had_delivery)
             self._most = max(switches, self._most)
         else:

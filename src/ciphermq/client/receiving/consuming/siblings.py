@@ -96,11 +96,13 @@ class SiblingSubscription(QueueSubscription):
         self._withdrawn = False
         self._stops_alone = False
         """Whether this subscription is stopping, and was the client's last one on the queue. The
-        broker then requeues all its deliveries, so none may be passed to a new subscription.
+        broker then requeues all of this subscription's deliveries, so none of them may be passed to
+        a subscription that starts meanwhile.
         """
         self._lent = 0
-        """How many messages arrived on this subscription's consumers, but are held by other
-        subscriptions that have stopped reading. The prefetch is raised by this number.
+        """How many messages arrived on this subscription's consumers, but were passed to other
+        subscriptions that have since stopped reading. They are still unacked, so this
+        subscription's prefetch is raised by this number to make up for them.
         """
 
     def start(self) -> None:
@@ -116,9 +118,9 @@ class SiblingSubscription(QueueSubscription):
         self._withdrawn = True
         self._siblings.ended[self._route] = None
         self._redistribute()
-        # Batches that this subscription has opened stay with it until it is closed. Some arrived on
-        # other subscriptions' consumers, and would use up their prefetch meanwhile. So raise that
-        # prefetch.
+        # Batches that this subscription has opened stay with it until it is closed. Some of them
+        # arrived on the consumer of another subscription, and count towards that consumer's
+        # prefetch until then. So raise the other subscription's prefetch by as much.
         for other in self._siblings.reading:
             held = [each for consumer in other._consumers for each in consumer.held.values()]
             if other is not self and (lent := [each for each in held if each.reader is self]):
@@ -208,8 +210,9 @@ class SiblingSubscription(QueueSubscription):
     def _requeue_unread(self) -> None:
         """Requeue the deliveries that no open subscription holds.
 
-        A delivery can arrive before its consumer is added to `_consumers`. If it was passed to a
-        subscription that closed in that moment, the closing missed it, so it is requeued here too.
+        This also covers a race. A delivery can arrive, and be passed to another subscription,
+        before its consumer is added to `_consumers`. If that subscription closed just then, it
+        could not find the delivery to requeue it.
         """
         readers = *self._siblings.reading, *self._siblings.closing
         for consumer in self._all_consumers():

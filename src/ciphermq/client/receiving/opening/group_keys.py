@@ -98,7 +98,7 @@ class GroupKeys:
         self._logged: set[str] = set()
         """The groups for which a missing key has been logged."""
         self.opened: set[str] = set()
-        """The groups whose last fetched record has given this client their keys."""
+        """The groups whose keys this client was able to decrypt from the last fetched record."""
         self._faults: dict[str, str] = {}
         """For each group whose keys are unavailable, the reason that was last logged."""
 
@@ -211,9 +211,9 @@ class GroupKeys:
             unknown = isinstance(error, TransportError | Refused | IdentityError | StoreError)
             return _Membership(True, answered=not unknown, fault=str(error))
         self._keyrings[group] = keyring
-        # A batch is refused if a newer record lacks its key. That is sound only if we can use all
-        # of the record's keys, and the record's date is not in the future. A future date doesn't
-        # show that the record is newer than a batch.
+        # If a group's record is newer than a batch and lacks the batch's key, the batch is refused.
+        # That is sound only if we can use all of the record's keys, and the record's date is not in
+        # the future. A record with a future date may really be older than the batch.
         is_proof = len(usable) == len(keys) and record.not_before_ms <= now_ms() + _CLOCKS_MS
         return _Membership(True, record.not_before_ms if is_proof else 0)
 
