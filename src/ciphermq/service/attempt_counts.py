@@ -74,12 +74,13 @@ class _Row(NamedTuple):
 
 
 class CrashIsolation:
-    """Lets a process run only one poison-message candidate at a time. A candidate is a message
-    whose calls have repeatedly timed out or ended with their process.
+    """Keeps a process from running two suspected poison messages at the same time.
 
-    Otherwise a slow but harmless message would be retried beside the poison message each time, and
-    be rejected with it. The broker isolates such messages only within one queue. This class is
-    thread-safe.
+    A message is suspected if its handler calls have repeatedly timed out, or their process has
+    died. If a poison message crashes the process, every other running call loses an attempt too.
+    Without this isolation, a slow but harmless message could be retried beside the poison message
+    each time, until both were rejected. The broker also isolates suspected messages, but only
+    within one queue. This class is thread-safe.
     """
 
     def __init__(self) -> None:
@@ -159,14 +160,14 @@ class MessageHistory:
         between attempts, or 0 if the handler may be called now.
         """
         is_other = row.last_copy not in ("", self._copy)
-        # If this is the same copy of the message whose last call failed, the broker has already
-        # delayed it by the pause.
+        # A sender may resend a message, so several copies of it can arrive. If the last attempt
+        # failed with this very copy, the broker has already delayed the copy by the pause.
         if not (is_other or row.unfinished):
             return 0
         pause = backoff(row.failures + row.unfinished)
-        # If the last attempt was made with another copy of the message, that call may still be
-        # running, and may succeed. So before we reject the message, we also wait for that call's
-        # timeout.
+        # The message may have run out of attempts while its last call, made with another copy, is
+        # still running and may yet succeed. So before we reject the message, we wait for that
+        # call's timeout as well as for the pause.
         longest = pause + (timeout if is_exhausted and is_other else 0)
         left = longest - (now_ms() - row.at_ms) / 1000
         # If `left` is more than `longest`, the stored time lies in the future. Then a clock is
@@ -176,9 +177,10 @@ class MessageHistory:
     def end(self, requested: Settlement) -> Operation[Settlement]:
         """Record a call that has ended without a commit, and return how to settle the message."""
         if (row := (yield from self._lock())) is None:
-            # Another copy of the message has been rejected, so this copy should be too. But the
-            # caller may be asking for a release because of an outage, which must never make a dead
-            # letter. A released copy is therefore rejected only at its next delivery.
+            # The sender has resent this message, and another copy of it has been rejected. So this
+            # copy should become a dead letter too. The exception is a requested release: it may be
+            # due to an outage, which must never cause a dead letter. A released copy is rejected at
+            # its next delivery instead.
             is_released = requested.action is Disposition.RELEASE
             return requested if is_released else (yield from self._dead_letter(FURTHER_COPY))
         self.earlier_failures = row.failures
@@ -225,8 +227,9 @@ class MessageHistory:
             yield Sql(_DELETE, self._dead_letter_key)
         if not row.rejected:
             return row
-        # A delivery is a redrive if this very copy became a dead letter earlier. Release 2.0.0b3
-        # stored no separate row for a dead letter, and recorded its copy only in `last_copy`.
+        # If this very copy of the message became a dead letter earlier, then an operator has
+        # redriven it (moved it back to its queue). Release 2.0.0b3 stored no separate row for a
+        # dead letter, so we also check `last_copy`, where that release noted the rejected copy.
         is_redriven = was_dead_letter or row.last_copy == self._copy
         return _Row() if is_redriven else None  # a redrive resets the counts
 
@@ -259,16 +262,18 @@ def _chosen_delay(row: _Row, timeout: float, chosen: HandlerBackoff) -> float:
     if not (row.failures or row.unfinished):
         return 0
     elapsed = (now_ms() - row.at_ms) / 1000
-    # The last call has timed out or ended with its process, so it could not store when the next
-    # attempt is due. In that case we compute the pause here, and count it from the call's start.
+    # A call that fails stores in `at_ms` when the next attempt is due. An unfinished call, such as
+    # one that timed out or whose process died, has stored only its start. In that case we compute
+    # the pause here, and count it from that start.
     pause = chosen.pause_after(row.failures + row.unfinished) if row.unfinished else 0
     left = pause - elapsed
     # The pause is over, or it ends so far in the future that a clock must be wrong.
     if not 0 < left <= limits.MAX_REQUEUE_DELAY + limits.CLOCK_SKEW:
         return 0
-    # The unfinished call may still be running in another replica. If it succeeds there, this
-    # delivery is a duplicate, and should be acked soon. So we wait only briefly, and not for a
-    # pause that may take hours.
+    # If the last call is unfinished and has not reached its timeout, it may still be running in
+    # another replica. Should it succeed there, this delivery is a duplicate that we want to ack
+    # soon. So we postpone the delivery only briefly, and not by the `backoff` pause, which may take
+    # hours.
     if row.unfinished and elapsed < timeout:
         return min(left, limits.NACK_BACKOFF_MAX)
     return min(left, limits.MAX_REQUEUE_DELAY)

@@ -96,8 +96,8 @@ class BorrowedConnection:
         return [(owner, name, getattr(owner, name)) for name in names if hasattr(owner, name)]
 
     def working(self) -> AbstractContextManager[Any]:
-        """Return a context manager that yields the application's `db`. A transaction must already
-        be open on `connection`.
+        """Return a context manager that yields the object which the application gets as its `db`
+        argument. A transaction must already be open on `self.connection`.
         """
         return nullcontext(self.connection)
 

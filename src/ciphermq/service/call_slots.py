@@ -23,8 +23,8 @@ from ciphermq._common import clock, threads
 from ciphermq._common.telemetry import get_logger
 
 SERVICE_SPARE_CALLS: Final = 3  # limit
-"""How many extra concurrent calls a service's handlers without a `concurrency` share on PostgreSQL.
-Each of those handlers can also run one call of its own.
+"""How many extra concurrent calls a service allows on PostgreSQL for handlers that have no
+`concurrency`. Each such handler can run one call of its own, and all of them share the extra calls.
 """
 
 SERVICE_FEWER_CALLS: Final = 5.0  # limit
@@ -69,8 +69,9 @@ class HandlerSlots:
 
     @property
     def needs_spare(self) -> bool:
-        """Whether one more call of this handler would need one of the slots that handlers without a
-        `concurrency` share.
+        """Whether one more call of this handler would need a spare slot. A handler without an
+        explicit `concurrency` has one slot of its own, and shares the spare slots with the other
+        such handlers.
         """
         return self.uses_spare and self.running > 0
 
@@ -149,9 +150,11 @@ class CallSlots:
                 self._admit()
 
     def leave_refused(self, handler: HandlerSlots) -> bool:
-        """Note that a call has ended because the database refused its login, and lower the limit on
-        concurrent calls. Return whether other calls are running, so that the refused call can wait
-        for one of their connections.
+        """Note that a call has ended because the database refused to open a connection for it, and
+        lower the limit on concurrent calls.
+
+        Return whether other calls are running. If so, the refused call can wait until one of them
+        frees its connection.
         """
         with self._lock:
             self._vacate(handler)

@@ -112,8 +112,9 @@ class ServiceDatabase(ABC):
 
     @abstractmethod
     def check_function(self, *, is_async: bool, concurrency: int | None = None) -> None:
-        """Raise `UsageError` if the database can't serve a handler or an `on_start` function that
-        is async or not as `is_async` says, and has this `concurrency`.
+        """Raise `UsageError` if this database can't serve a handler or an `on_start` function.
+
+        `is_async` says whether the function is async, and `concurrency` is the handler's option.
         """
 
     def slots(self, concurrency: int | None) -> int:

@@ -180,10 +180,12 @@ def _takes_message(function: Callable[..., Any], *, has_transaction: bool) -> bo
 
 
 def _check_message_parameter(function: Callable[..., Any]) -> None:
-    """Raise `UsageError` if the second parameter is annotated with a class that no `Message` is.
+    """Raise `UsageError` if the second parameter's annotation is a class that doesn't accept a
+    `Message`.
 
-    A task of Celery or Huey often has several arguments. Moved here unchanged, it would get the
-    `Message` as its second argument, and might pass that on to another system.
+    A Celery or Huey task often has several parameters. If such a function became a handler
+    unchanged, it would get the `Message` as its second argument, and might pass that on to another
+    system.
     """
     parameters = signatures.parameters(function)
     if len(parameters) < 2 or parameters[1].annotation is parameters[1].empty:
@@ -212,7 +214,7 @@ def _parameter_names(function: Callable[..., Any]) -> list[str]:
 
 
 def _takes_connection(names: list[str]) -> bool:
-    """Return whether the second parameter has one of the other usual names for `db`."""
+    """Return whether the second parameter's name suggests a database connection or session."""
     return len(names) > 1 and names[1] in ("session", "connection", "conn")
 
 

@@ -39,7 +39,9 @@ class NeverRunHint:
         self._has_run = False
 
     def expect_run(self, handler: object) -> None:
-        """Arrange for the hint at exit, if `handler` is defined in the script that is being run."""
+        """Arrange to print at exit how to run a service, in case the service is never run. This
+        applies only if `handler` is defined in the main script.
+        """
         # A script that was started with arguments may be doing something other than running its
         # service, so it gets no hint.
         is_script = len(sys.argv) == 1 and sys.argv[0].endswith(".py")

@@ -1,7 +1,8 @@
-"""Decides which errors are temporary, and retries a step of the service until they end.
+"""Decides which errors are temporary, and retries a step of the service while they last.
 
-One rule holds for the database and the broker, at the start and later: a service keeps retrying,
-unless the error is known to need an operator and also occurs on a new connection.
+The rule is the same for the database and the broker, both at start-up and later. A service keeps
+retrying, and gives up only on an error that is known to need an operator and that also occurs on a
+new connection.
 """
 
 from __future__ import annotations
@@ -82,9 +83,9 @@ async def retrying(
 ) -> T:
     """Call `step` until it succeeds, retrying after temporary errors and those listed in `also`.
 
-    If `confirms` is true, a TLS error or an error in CipherMQ's own SQL is retried once even if it
-    looks permanent. Such an error may be the fault of one connection alone, and that connection has
-    been closed.
+    A TLS error, or an error in CipherMQ's own SQL, may look permanent but be the fault of just one
+    connection, which has since been closed. If `confirms` is true, `step` is retried once after
+    such an error, to confirm that the error is permanent.
     """
     backoff = Backoff()
     logged: deque[str] = deque(maxlen=REASONS_REMEMBERED)

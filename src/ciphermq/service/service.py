@@ -218,7 +218,7 @@ class Service:
         return register
 
     def on_start(self, function: S) -> S:
-        """Call the decorated function at each start, before any handler, such as to create tables.
+        """Register a function to run at each start, before any handler. It can create tables.
 
         Args:
             function: Takes a connection inside a transaction. Replicas call it one at a time.
@@ -290,8 +290,8 @@ class Service:
         block is a transaction of its own.
 
         Returns:
-            A context manager that yields a connection. `with` gives the kind that a plain handler
-            gets, and `async with` the kind that an async handler gets.
+            A context manager that yields a connection. With `with`, this is a blocking connection
+            like a plain handler's `db`. With `async with`, it is an asynchronous one.
         """
         if inline := self._stand_in():
             return inline.transaction()
@@ -432,7 +432,7 @@ class Service:
         return await (self._stand_in() or self._database).add_async(db, message, options)
 
     def state(self, message_id: str) -> MessageState:
-        """Look up what has become of a message that asks for a receipt. This blocks.
+        """Return the delivery state of a message that was sent with receipts. This call blocks.
 
         Args:
             message_id: What `send` has returned.
@@ -494,11 +494,12 @@ class Service:
         identity: Identity | str | Path | None = None,
         url: str | None = None,
     ) -> AsyncIterator[None]:
-        """Run in a web server for the time of a block: `FastAPI(lifespan=service.lifespan)`.
+        """Run the service inside a web server: `FastAPI(lifespan=service.lifespan)`.
 
-        Entering waits for the database, but not for the broker. If the service fails later, it
-        sends SIGTERM to its own process, so that the server doesn't go on without it. Outside of
-        the main thread, as in a test, it sends no signal.
+        The service runs for the duration of the `async with` block. Entering the block waits for
+        the database, but not for the broker. If the service fails later, it sends SIGTERM to its
+        own process, so that the web server stops too. No signal is sent if the service runs outside
+        of the main thread, as in a test.
 
         Args:
             app: The web application, which is not used.
@@ -557,7 +558,7 @@ class Service:
         return "the service is not running" if runner is None else runner.why_not_ready()
 
     async def metrics(self) -> bytes:
-        """Make the page `/metrics`. Call it in the event loop that runs the service.
+        """Return the body of the `/metrics` page. Call this in the service's event loop.
 
         Returns:
             The metrics of the handlers and the Outbox, in Prometheus' text format.
@@ -655,8 +656,9 @@ def encoded_message(
 
 
 def _asks_for_receipt(receipts: object, exchange: object, key: object, topic: object) -> bool:
-    # A `key` or a `topic` can't be combined with an exchange even with `receipts=False`, so the
-    # advice below would be wrong. We leave those cases to the Outbox, which raises its own error.
+    # The error below advises `receipts=False`. That advice would not help if the exchange is
+    # combined with a `key` or a `topic`, which is never allowed. So we leave those cases to the
+    # Outbox, which raises its own error.
     if (
         (asks := arguments.flag("receipts", receipts))
         and exchange

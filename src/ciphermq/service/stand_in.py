@@ -1,5 +1,6 @@
-"""Lets a test replace a service's database and runner. Only `ciphermq.testing` adds to
-`brokers`.
+"""Lets a test replace a service's database and runner with a `StandIn`.
+
+Each open test broker registers itself in the list `brokers`. Only `ciphermq.testing` does that.
 """
 
 from __future__ import annotations

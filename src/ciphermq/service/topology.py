@@ -19,8 +19,8 @@ from ciphermq.service.handlers import HandlerDefinition
 # ruff: noqa: SLF001 - a client shows its context only to CipherMQ's own code
 
 _COMPARED: Final = 100
-"""The most bindings per exchange that are checked for whether two queues get the same events. Every
-pair is compared, in the event loop, so the number needs a limit.
+"""The most bindings of one exchange that we compare to find queues that get the same events. The
+number is limited because every pair of bindings is compared, in the event loop.
 """
 
 _UNWANTED: Final = (

@@ -41,7 +41,9 @@ class _AsyncWork:
 
     def __exit__(self, kind: object, *_: object) -> None:
         _blocks.pop(self._key, None)
-        if self._outer is not None:  # this block was a savepoint, so the outer block applies again
+        # If this block was nested in another block for the same connection, as with a savepoint,
+        # register that outer block again.
+        if self._outer is not None:
             _blocks[self._key] = self._outer
         if kind is not None:
             return
@@ -64,8 +66,10 @@ work, because a framework may enter and leave a block in different contexts.
 
 
 def watched(method: F) -> F:
-    """Decorate an async send method, so that each of its coroutines is registered with the
-    `requiring_await` block of its `db`. That block then notices a missing `await`.
+    """Decorate an async send method, so that a call without `await` is noticed.
+
+    Each coroutine that the method returns is registered with the open `requiring_await` block for
+    the call's `db`. On exit, that block raises if one of them has not finished.
     """
 
     @wraps(method)

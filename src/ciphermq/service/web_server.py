@@ -33,8 +33,9 @@ async def wait_for_database(runner: ServiceRunner, task: asyncio.Task[None]) -> 
         return
     task.result()
     if signals and os.environ.get("SERVER_SOFTWARE", "").startswith("gunicorn"):
-        # If one worker fails to start, gunicorn shuts down altogether, even during a reload. So we
-        # end by SIGTERM instead of an error, as uvicorn's worker does when it is asked to stop.
+        # A signal has stopped this gunicorn worker during its start-up. If we raised an error,
+        # gunicorn would take that for a failed start and shut down altogether, even during a
+        # reload. So we end the process by SIGTERM, as uvicorn's worker does when it is stopped.
         signal.signal(signal.SIGTERM, signal.SIG_DFL)
         signal.raise_signal(signal.SIGTERM)
     raise Unfinished("the service was stopped while it waited for its database")

@@ -180,8 +180,8 @@ class TemporaryBroker:
                 service started by `run`, that exception is raised here.
 
         Raises:
-            AssertionError: A message has become a dead letter for a reason other than such an
-                exception. Each dead letter is reported once.
+            AssertionError: A message has become a dead letter, and not because its handler or its
+                decoding raised an exception. Each dead letter is reported once.
             WaitTimeout: Something is left to do after `timeout`. The error says what.
             UsageError: A service's message waits behind another deployment's message with the same
                 `key`.

@@ -33,9 +33,10 @@ class DeadLetterWatch:
         self._reported: set[tuple[object, ...]] = set()
 
     def new(self, admin: sync.Client, failed: _Failed) -> list[str]:
-        """Describe the new dead letters, except those caused by a handler's exception.
+        """Describe each dead letter that has not been reported yet.
 
-        Those need no report, because `wait_until_idle` raises the handler's exception in the test.
+        Messages whose handler has raised an exception are left out, because `wait_until_idle`
+        already raises that exception in the test.
         """
         found = dict(_dead_letters(admin, failed))
         new = [text for key, text in found.items() if key not in self._reported]

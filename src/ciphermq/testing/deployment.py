@@ -148,8 +148,8 @@ class InProcessDeployment:
 def _reset_outboxes() -> None:
     """Close every Outbox, so that each looks up its identity again when it is next used.
 
-    An Outbox in a module's global variable outlives a test. It must not keep that test's identity,
-    because each temporary broker has its own CA.
+    An Outbox in a module's global variable outlives a test. The next test's broker has another CA,
+    and would not accept the identity that the Outbox has loaded.
     """
     for outbox in list(OUTBOXES):
         outbox.close()

@@ -98,8 +98,8 @@ class PortPool:
 
 
 def _is_unused(port: int) -> bool:
-    # The wildcard address without SO_REUSEADDR conflicts with every socket on the port, also with
-    # one that is bound but not yet listening. The probe itself never listens.
+    # We bind the wildcard address without SO_REUSEADDR, because that fails if any other socket has
+    # the port, even one that is not yet listening. Our socket never listens.
     with socket.socket() as probe:
         return _bind(probe, ("", port))
 

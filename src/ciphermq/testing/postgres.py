@@ -166,8 +166,9 @@ class PostgresServer:
             with contextlib.suppress(subprocess.TimeoutExpired):
                 process.wait(_END_TIMEOUT)
             if process.poll() is None:
-                # The server has not stopped yet. It waits up to a minute for a child whose client
-                # has just connected and sent nothing. So terminate the server's children directly.
+                # The server has not stopped in time. If a client has just connected and sent
+                # nothing, the server waits up to a minute for the child process that serves that
+                # client. So we terminate the server's children directly.
                 for pid in descendants(process.pid):
                     with contextlib.suppress(ProcessLookupError):
                         os.kill(pid, signal.SIGTERM)

@@ -101,7 +101,9 @@ class CommandProcess:
 
     @property
     def pid(self) -> int:
-        """The command's process id. The launcher calls exec, so the command keeps its id."""
+        """The command's process id. It equals the id of the launcher process that we have started,
+        because the launcher replaces itself with the command.
+        """
         return self._popen.pid
 
     @property

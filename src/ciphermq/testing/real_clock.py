@@ -23,9 +23,10 @@ _MONOTONIC: Final = getattr(time, "CLOCK_UPTIME_RAW", time.CLOCK_MONOTONIC)
 """The id of the system clock that `time.monotonic` reads. macOS uses `CLOCK_UPTIME_RAW`."""
 
 _MOST_AHEAD_NS: Final = limits.CLOCK_SKEW * 10**9
-"""The longest jump into the future, made with the library time-machine, that CipherMQ follows.
+"""How far a test may move the time forward with the library time-machine, in nanoseconds.
 
-After a longer jump, a connected client would conclude that its own clock is wrong.
+CipherMQ ignores a longer jump and keeps the real time, because a connected client would otherwise
+conclude that its own clock is wrong.
 """
 
 
@@ -76,9 +77,9 @@ class _TestTime(_RealTime):
 
     def time_ns(self) -> int:
         real: int = _REAL.time_ns()
-        # Follow the fake time of the library time-machine, but not freezegun's, because freezegun
-        # gives some threads the real time. freezegun doesn't patch `clock_gettime_ns`, so this call
-        # sees only time-machine's changes.
+        # We want to see a fake time that was set with the library time-machine, but not one set
+        # with freezegun, which still gives some threads the real time. `clock_gettime_ns` does
+        # that, because only time-machine patches it.
         shown = time.clock_gettime_ns(time.CLOCK_REALTIME)
         return shown if 0 < shown - real < _MOST_AHEAD_NS else real
 

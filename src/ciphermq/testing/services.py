@@ -31,8 +31,9 @@ _POLL: Final = 0.02
 _UNSETTLED: Final = (
     "SELECT DISTINCT receivers, routing_key, again_ms = 0 FROM ciphermq_outbox_waiting"  # noqa: S608
     " JOIN ciphermq_outbox_route r ON r.id = route WHERE due_ms <= $1::bigint"
-    # Skip messages that wait for an earlier message with the same ordering key. Either this query
-    # finds that earlier message anyway, or the earlier message is not due.
+    # Skip messages that wait for an earlier message with the same ordering key (`again_ms` is -2).
+    # If that earlier message is due, this query finds it anyway. If it is not due, the waiting
+    # messages can't be sent yet.
     " AND again_ms >= -1"
     f" AND {foreign_rows.not_among(2)}"
     " UNION SELECT receivers, routing_key, 1 = 1 FROM ciphermq_outbox_sealed"

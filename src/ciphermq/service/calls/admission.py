@@ -45,8 +45,8 @@ class CallSlot:
     """A context manager that waits until a call may start, and counts the call as running until the
     block ends. It works with `with` and with `async with`.
 
-    Entering the block raises `Requeue` if the service stops during the wait, and `Recalled` if
-    another consumer is to get the message.
+    Entering the block raises `Requeue` if the service stops during the wait, and `Recalled` if the
+    message must be requeued for another consumer of the queue.
     """
 
     def __init__(self, admission: CallAdmission, call: HandlerCall) -> None:

@@ -25,8 +25,8 @@ class BorrowedLoop(Loop):
     def __init__(self) -> None:
         self.loop = asyncio.get_running_loop()
         self.returned = False
-        """Whether the service has stopped waiting for its threads. A hung thread that wakes up
-        later must not use the loop.
+        """Whether the service has shut down, and no longer waits for its handler threads. A hung
+        handler thread that wakes up after that must not use the event loop.
         """
 
     @property

@@ -1,7 +1,7 @@
 """Checks that a service has the decryption key of each group whose queue it consumes.
 
-The broker admits every member to the queue, even a member to which the owner has not given the key
-yet.
+The broker lets every member of a group consume from the group's queue, even if the group's owner
+has not given that member the key yet.
 """
 
 from __future__ import annotations
@@ -25,10 +25,10 @@ _log = get_logger("client")
 
 
 class GroupKeyWatch:
-    """Fetches the group's key record again and again while the service lacks the group's key.
+    """Keeps fetching a group's key record from the broker while the service lacks the group's key.
 
-    An arriving batch would trigger that fetch too. But we can't wait for one, because the group's
-    other members may take all batches.
+    The client also fetches the record when a batch for the group arrives. But we can't rely on
+    that, because the group's other members may take all batches.
     """
 
     def __init__(self, client: Client, group: str, is_admitted: Callable[[], bool]) -> None:
@@ -69,9 +69,9 @@ class GroupKeyWatch:
                 reason = await self._keys.refresh(self._group) or self._advice()
             except CipherMQError as error:
                 reason = str(error)
-            # When the owner adds a member, it publishes two records, and our fetch may fall between
-            # them. To avoid a needless warning in that case, we log only once the retry delay has
-            # grown.
+            # When the group's owner adds a member, the owner publishes two records one after the
+            # other, and our fetch may fall between them. To avoid a needless warning in that case,
+            # we warn only once the pause between fetches has grown to `_POLL`.
             await asyncio.sleep(pause := backoff.next())
             if pause >= _POLL and reason != logged and self.why_missing() and self._is_admitted():
                 logged = reason

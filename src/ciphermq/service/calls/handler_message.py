@@ -4,8 +4,8 @@ A nack, release or reject waits until the transaction is rolled back and the ser
 own count of attempts. The broker must not count these attempts. If the broker itself turned the
 message into a dead letter, the sender would get no receipt, and would resend the message forever.
 
-A reply waits for the commit, or for the handler's own rejection to be stored. Otherwise it could
-tell the requester of an effect that is then rolled back.
+A reply waits for the commit, or for the handler's own rejection to be stored. Otherwise the reply
+could report an effect that is then rolled back.
 """
 
 from __future__ import annotations
@@ -86,8 +86,8 @@ class HandlerMessage(Message):
         return _HeldReply(reply_id) if self._is_async else reply_id
 
     def _send_late(self, send: Callable[[], Any]) -> Any:
-        """Send a reply at once, because a thread or task that the handler has started makes it
-        after the call has ended.
+        """Send a reply that is made after the handler's call has ended, by a thread or task that
+        the handler has started. There is no commit left to wait for, so the reply is sent at once.
         """
         return send()
 

@@ -1,4 +1,4 @@
-"""Calls a handler with `batch` for several messages in one shared transaction.
+"""Handles several messages in one shared transaction, for a handler with the `batch` option.
 
 A failure in a shared transaction never counts as a delivery attempt. The sharing itself may have
 caused the failure, and a handler's `reject` may depend on writes of earlier calls that are then

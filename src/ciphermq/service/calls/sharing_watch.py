@@ -10,9 +10,10 @@ from ciphermq._common.telemetry import get_logger
 from ciphermq.client.receiving.calls import shared_transactions
 
 _IN_A_ROW: Final = 5
-"""How many transactions in a row must fail to be shared for the same reason before that reason is
-logged. A few are normal: a shared transaction ends early the first time that a call changes a
-PostgreSQL setting, and a handler's first calls are slow.
+"""How many transactions in a row must commit only one message, for the same reason, before we warn
+that the handler's `batch` option has no effect. A few such transactions are normal: a shared
+transaction ends early the first time that a call changes a PostgreSQL setting, and a handler's
+first calls are slow.
 """
 
 _SLOW: Final = "each call takes too long to share its locks: raise `concurrency` instead"
@@ -31,8 +32,10 @@ class SharingWatch:
         self._warned: set[str] = set()
 
     def shared_call_ended(self, calls: int, ends_because: str) -> None:
-        """Note the end of a transaction that was begun for several messages. `calls` is how many it
-        has handled, and `ends_because` is why no further call could join, or empty text.
+        """Note the end of a transaction that was meant to handle several messages.
+
+        `calls` is the number of messages that it did handle. `ends_because` says why the
+        transaction could take no further message, and is empty if nothing prevented that.
         """
         if calls > 1:
             self._counts.clear()
@@ -40,8 +43,10 @@ class SharingWatch:
             self._count(ends_because)
 
     def single_call_ended(self, seconds: float) -> None:
-        """Note a call that had a transaction of its own. A slow call counts towards the warning,
-        because the scheduler doesn't let slow calls share a transaction.
+        """Note a call that had a transaction of its own, and took `seconds`.
+
+        The scheduler doesn't let slow calls share a transaction. So repeated slow calls lead to the
+        warning that `batch` has no effect.
         """
         if seconds > shared_transactions.SHARED_TRANSACTION_TIME:
             self._count(_SLOW)

@@ -26,11 +26,12 @@ class ClaimStore(ABC):
 
     @abstractmethod
     def take(self, claim: Claim, message: Message) -> Known | None:
-        """Take the claim and look the message up in the Inbox, in one transaction.
+        """Take the claim (lease) on a message, and check in the same transaction whether the Inbox
+        has the message as done.
 
-        Return 0 if the caller now holds the claim. Otherwise no claim is stored, and the result
-        says why: None if another worker holds the claim, `message.bits` if the message is already
-        done, or the error with which the Inbox refuses the message.
+        Return 0 if the caller now holds the claim. Any other result means that no claim was stored.
+        It is None if another worker holds the claim, and the non-zero bitmap `message.bits` if the
+        message is already done. If the Inbox refuses the message, the result is the Inbox's error.
         """
 
     @abstractmethod
@@ -48,7 +49,9 @@ class ClaimStore(ABC):
         """Postpone the expiry of these claims, whose calls are still running."""
 
     def renewing(self) -> AbstractContextManager[None]:
-        """Return a context manager that the caller holds open while it tries to renew its claims,
-        including all retries.
+        """Return a context manager to wrap a renewal of claims, including all its retries.
+
+        By default it does nothing. On SQLite, it keeps other workers from taking over expired
+        claims while the renewal waits for the write lock.
         """
         return nullcontext()

@@ -7,10 +7,11 @@ to discard the work that it has queued for `after_commit`. `session_notes` prote
 the other listeners.
 
 Applications often pair two listeners: `before_commit` stores a list of the changed objects (a
-"note"), and `after_commit` acts on that list. A second `before_commit` would replace the list with
-an empty one. So if nothing has changed since the last `before_commit`, a commit that we make calls
-no listener. A commit that the application makes then skips the listeners that store such a list in
-the session. It still calls the other listeners, which may have work to do that we can't see.
+"note") in the session, and `after_commit` acts on that list. If the session commits again without
+new changes, `before_commit` would replace the list with an empty one. So such a commit skips the
+`before_commit` listeners that store a list. If CipherMQ makes that commit, it skips all other
+`before_commit` listeners too. If the application makes it, the others still run, because they may
+have work to do that we can't see.
 """
 
 from __future__ import annotations
@@ -67,9 +68,10 @@ class CommitListeners:
         return _has_app_listener(self._after.listeners)
 
     def after_commit(self) -> None:
-        """Call the `after_commit` listeners, now that the real transaction has committed. They may
-        be called once for each of several `commit()` calls, and an error in one of those rounds
-        doesn't stop the next.
+        """Call the `after_commit` listeners, now that the real transaction has committed.
+
+        If the application has called `commit()` several times, the listeners may run in several
+        rounds, up to one for each of those calls. An error in one round doesn't stop the next.
         """
         self.is_over = True
         if not (commits := self._notes.take()):
@@ -112,9 +114,11 @@ class CommitListeners:
             self._watch()
 
     def hand_over(self) -> None:
-        """Leave the `after_commit` listeners to the commit that the application will make itself.
-        That commit can't bring back queued work that a listener has discarded meanwhile, so warn if
-        there was any.
+        """Stop deferring the `after_commit` listeners, because the application will commit this
+        session itself, and SQLAlchemy will call them then.
+
+        Another listener may already have discarded work that was queued for `after_commit`. We
+        can't restore that work during the application's commit, so we log a warning in that case.
         """
         if any(commit.lost for commit in self._notes.take()):
             _warn_once(self._session.__class__)
@@ -132,11 +136,12 @@ class CommitListeners:
             self._is_own_commit = former
 
     def before_savepoint(self) -> bool:
-        """Call the `before_commit` listeners if they are paired with `after_commit` listeners, and
-        the session has unflushed objects. Our savepoint is about to flush those objects, and the
-        listeners would no longer see them.
+        """Call the `before_commit` listeners early, if a savepoint that we are about to begin would
+        hide changes from them. Return whether they were called.
 
-        Returns whether the listeners were called.
+        Beginning a savepoint flushes the session, after which the listeners would no longer see the
+        new and changed objects. That matters only if the session has unflushed objects, and has
+        both `before_commit` and `after_commit` listeners.
         """
         is_needed = self._are_paired() and self._has_pending()
         if is_needed:
@@ -161,9 +166,10 @@ class CommitListeners:
                 self._check_end_of_savepoint()
             elif self._note_takers or not _has_app_listener(self._end_listeners()):
                 # The application has released a savepoint of its own. SQLAlchemy calls
-                # `after_commit` for that too, so we copy the queued work as at a commit. But we
-                # make no copy if the application may move that work to the parent transaction in
-                # `after_transaction_end`. Restoring the copy would then make the work run twice.
+                # `after_commit` for that too, so we copy the work that is queued for
+                # `after_commit`, as we do at a commit. The condition above excludes an application
+                # whose `after_transaction_end` listener may move that work to the parent
+                # transaction. There, restoring our copy would make the work run twice.
                 self.save_notes(savepoint.parent)
         elif not self.is_over and self.has_after_commit():
             self.save_notes(None)
@@ -174,10 +180,12 @@ class CommitListeners:
                 )
 
     def _check_end_of_savepoint(self) -> None:
-        """Warn if the application's `after_transaction_end` listener, which runs when our savepoint
-        ends, may discard queued work that is kept outside the session. We can't restore such work.
+        """Warn if the end of one of our savepoints may lose work that the application has queued
+        for `after_commit`.
 
-        We can't defer that listener until the real commit, because it may track savepoints in a
+        The end of a savepoint triggers the application's `after_transaction_end` listener, which
+        may discard that work. We can restore the work only if it is kept in the session. Nor can we
+        defer the listener until the real commit, because the listener may track savepoints in a
         stack.
         """
         is_protected = not self._notes.commits or self._notes.keeps_work_in_session()
@@ -265,9 +273,10 @@ class CommitListeners:
                 import_module("sqlalchemy.event").listen(self._session, name, watcher)
 
     def _flushed(self, session: Any, _context: object) -> None:
-        # The first flush after `before_commit` is part of that commit, and writes only objects that
-        # the listeners have seen. Flush listeners may add to `session.info`, so we summarise it
-        # again. Any other flush is a new change.
+        # `_is_flush_noted` means that this flush belongs to a commit whose `before_commit`
+        # listeners have just run, and so writes only objects that they have seen. That is no new
+        # change. But flush listeners may have added to `session.info`, so we update our summary of
+        # it. Any other flush counts as a new change.
         if self._is_flush_noted:
             self._noted_info = _summary_of(session.info)
         else:
@@ -306,8 +315,8 @@ class CommitListeners:
 
 
 class _StandIn:
-    """Replaces a session's listeners for one event, so that SQLAlchemy calls `instead`. The
-    original listeners stay available in `listeners`.
+    """Takes the place of a session's listeners for the event `name`, so that SQLAlchemy calls the
+    function `instead`. The attribute `listeners` keeps the original listeners.
     """
 
     def __init__(

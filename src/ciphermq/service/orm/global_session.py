@@ -1,8 +1,9 @@
 """Makes a `scoped_session`, such as Flask's `db.session`, resolve to the handler's session.
 
-Storing the handler's session in the current scope would not be enough. A function that pushes an
-application context of its own, or calls `remove`, would get a new session, which would commit at
-each delivery attempt.
+Storing the handler's session in the `scoped_session`'s current scope would not be enough. Code that
+pushes its own Flask application context, or calls the `scoped_session`'s `remove`, would get a new
+session. That session would commit outside the handler's transaction, so its writes would be
+repeated at each delivery attempt.
 """
 
 from __future__ import annotations

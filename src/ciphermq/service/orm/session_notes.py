@@ -46,13 +46,17 @@ class SavedCommit:
 
     notes: _Notes
     scope: Any
-    """The session's transaction whose rollback would undo the commit, or None if none would."""
+    """The innermost SQLAlchemy transaction that encloses this commit, so that its rollback would
+    undo the commit. This is None if only the service's database transaction encloses the commit.
+    """
     lost: _Notes = field(default_factory=dict)
     """The parts of `notes` that the application removed from the session before the next commit,
     and that `after_commit` must still see.
     """
     ended: list[Any] = field(default_factory=list)
-    """The session's transactions whose `after_transaction_end` waits for the real commit."""
+    """The SQLAlchemy transactions that this commit has ended. Calling the `after_transaction_end`
+    listeners for them is deferred until the database really commits.
+    """
 
 
 class SessionNotes:
@@ -82,7 +86,9 @@ class SessionNotes:
         self.commits.append(new)
 
     def undo(self, transaction: Any) -> None:
-        """Forget the commits inside a transaction that is rolled back."""
+        """Drop the copies saved for `commit()` calls inside `transaction`, because that transaction
+        is being rolled back.
+        """
         while self.commits and _is_in(self.commits[-1].scope, transaction):
             self.commits.pop()
 
@@ -98,14 +104,17 @@ class SessionNotes:
                 last.lost[place] = lost
 
     def keeps_work_in_session(self) -> bool:
-        """Return whether the application is known to keep its work for `after_commit` in the
-        session, where we can restore it, and not somewhere else.
+        """Return whether we know that the application queues its work for `after_commit` in the
+        session itself. We can restore discarded work there, but not in any other place.
         """
         return type(self._session) in _classes_with_work or bool(self.commits[-1].lost)
 
     def take(self) -> list[SavedCommit]:
-        """Remove all saved commits, and return those that each need a call of `after_commit`.
-        Commits whose work a single call would see are merged.
+        """Return the saved commits, and forget them. Each returned commit needs its own run of the
+        `after_commit` listeners.
+
+        Consecutive commits are merged into one if a single run of the listeners would see the work
+        that all of them have queued.
         """
         self.notice_losses()
         commits: list[SavedCommit] = []

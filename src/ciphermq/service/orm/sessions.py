@@ -91,8 +91,9 @@ class BorrowedSession(BorrowedConnection):
             type(self._session).close(self._session)
 
     def failed(self) -> None:
-        # In a shared transaction, a call that has commit hooks is always the last. So only the last
-        # call has listeners to tell about the failure.
+        # If several handler calls share the transaction, only the last call can have commit
+        # listeners, because a call with listeners ends the sharing. So only that call
+        # (`_last_part`) needs to hear of the failure.
         if self._last_part is not None:
             self._last_part.failed()
         if self.has_hooks() and not self._listeners.is_over:
@@ -232,10 +233,11 @@ def _join(session: Any, connection: Any) -> None:
 class _LateTransaction:
     """The database transaction of a `Service.transaction` block outside a handler, begun lazily.
 
-    This object replaces the connection's `begin`. So the transaction begins only when the session
-    begins, and the session treats this object as its own transaction. That way the session's first
-    statement can still choose the isolation level. Until the session's first `commit`, its
-    `rollback` undoes everything, and needs no savepoint.
+    This object replaces the connection's `begin` method. So the database transaction begins only
+    when the SQLAlchemy session first needs it, and the session uses this object as its transaction.
+    That has two benefits. The session's first statement can still choose the isolation level. And
+    until the session's first `commit`, the session's `rollback` can roll back the database
+    transaction itself, without a savepoint.
     """
 
     def __init__(self, connection: Any, begin: Begin) -> None:
@@ -261,7 +263,8 @@ class _LateTransaction:
         try:
             self._real.enter_context(self._begin_real(self._connection))
         except BaseException:
-            # The application may catch this error and try again, so put our `begin` back.
+            # The application may catch this error and try again, so replace the connection's
+            # `begin` with this method once more.
             self._connection.begin = self._begin
             raise
         self.is_active = True

@@ -1,9 +1,9 @@
 """Resolves the ORM object given as a service's `database` to its current connections or engine.
 
-A service is created at import time. Django may have no settings yet then, and an application
+A service is created at import time, when Django may have no settings yet, and an application
 factory has not yet made its engine. Tests may also replace the settings or the engine later. So the
-object is resolved anew at each use. As in `client.database.drivers`, an object is recognised by the
-package of its class.
+object is resolved anew at each use. To tell which ORM an object belongs to, we look at the package
+that defines its class, as `client.database.drivers` does.
 """
 
 from __future__ import annotations
@@ -30,8 +30,9 @@ class DjangoSource:
     alias: str
     vendor: str
     file: object
-    """The setting ``NAME`` if the database is SQLite, and otherwise None. Django's test runner
-    changes that setting, which makes this a different source.
+    """Django's database setting ``NAME`` if the database is SQLite, and otherwise None. Django's
+    test runner changes that setting. This field makes the sources from before and after the change
+    compare as unequal.
     """
     given: object = field(compare=False)
     is_async = False

@@ -36,8 +36,8 @@ class ReadAheadCursor:
         """The rows that were read ahead, or None while SQLite still has them."""
 
     def read_ahead(self) -> None:
-        """Read all remaining rows, which ends the query in SQLite. An error is raised only when the
-        application reaches the failing row.
+        """Read all remaining rows into memory, which ends the query in SQLite. If reading a row
+        fails, the error is kept, and is raised when the application fetches that row.
         """
         if self._rows is not None:
             return

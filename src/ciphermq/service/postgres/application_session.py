@@ -86,12 +86,11 @@ async def borrowed_session_async(pool: Any) -> ApplicationSession:
 
 
 def _checked(bare: ApplicationSession, handlers: ApplicationSession) -> ApplicationSession:
-    """Check that SQLAlchemy's session listeners keep the connection's first schema, and return
-    `bare`.
+    """Raise `UsageError` if the application's SQLAlchemy session listeners remove the first schema
+    from the connection's search path. Otherwise return `bare`.
 
     `bare` describes the connection before those listeners have run, which is when the Inbox's row
-    is written. `handlers` describes it afterwards, as a handler sees it. Raises `UsageError` if the
-    first schema is no longer in the search path.
+    is written. `handlers` describes the connection afterwards, as a handler sees it.
     """
     if bare.schemas[:1] and bare.schemas[0] not in handlers.schemas:
         raise UsageError(

@@ -13,8 +13,9 @@ from ciphermq.service.call_slots import NoConnection
 from ciphermq.service.database import log_failed_hook
 
 SERVICE_CONNECTION_WAIT: Final = 150.0  # limit
-"""How long a call may wait for a connection, from a pool or by a new login, before its handler's
-timeout begins. This is longer than psycopg's default timeout for a login, 130 seconds.
+"""How long a handler call may wait for a database connection, whether from a pool or by a new
+login, before the wait counts towards the handler's timeout. This is longer than psycopg's default
+timeout for a login, 130 seconds.
 """
 
 
@@ -48,7 +49,9 @@ class CallProgress:
         if not isinstance(error, Exception):
             return False
         if not self._is_connected:
-            if isinstance(error, UsageError):  # no later attempt would work, so the service ends
+            # A `UsageError` would recur at every attempt to connect. So we turn it into an
+            # `InboxError`, which ends the service.
+            if isinstance(error, UsageError):
                 raise InboxError(str(error)) from error
             raise NoConnection(error) from error
         if self._work.has_committed:

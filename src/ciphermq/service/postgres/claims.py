@@ -37,18 +37,18 @@ class _ClaimTables(TableSet):
         )
 
     def create(self) -> Operation[None]:
-        """Create the table of claims in the schema that has the Inbox.
+        """Create the table of claims in the schema that has the Inbox's tables.
 
-        Services that are members of one group may each have a schema of their own, and share an
-        Inbox in a later schema of their search paths. They handle the same messages, so they must
-        share their claims too.
+        That is not always the first schema of the search path. Services that consume one group's
+        queue may each have a first schema of their own, and share an Inbox in another schema. Such
+        services handle the same messages, so they must share their claims too.
         """
         ((path,),) = yield Sql("SELECT current_setting('search_path')")
         inbox = yield from _schema_of("ciphermq_inbox_done")
         is_missing = (yield from _schema_of("ciphermq_claims")) is None
-        # Django's `migrate` runs this code even for projects that have no handler with
-        # `transaction=False`. It must not fail there just because the role lacks a privilege on the
-        # Inbox's schema.
+        # If the role may not create tables in the Inbox's schema, we create the table in the first
+        # schema of the search path. Failing instead would break Django's `migrate`, which runs this
+        # code even for projects that need no claims.
         if inbox is not None and is_missing and (yield Sql(_MAY_CREATE, inbox)):
             yield Sql(_SET_PATH, inbox)
         yield from super().create()

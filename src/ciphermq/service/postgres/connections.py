@@ -1,6 +1,7 @@
-"""Where a service gets connections to PostgreSQL: an address, or the application's pool or engine.
+"""Provides a service's PostgreSQL connections, from a URL or the application's pool or engine.
 
-As in `client.database.drivers`, an object is recognised by the package of its class.
+To tell which library a pool or an engine belongs to, we look at the package that defines its class,
+as `client.database.drivers` does.
 """
 
 from __future__ import annotations
@@ -203,6 +204,8 @@ def _discard(connection: Any) -> Any:
     may have to be awaited.
     """
     if getattr(connection, "vendor", None) and connection.connection is not None:
-        connection.connection.close()  # Django's own `close` would return it to its pool
+        # This is a Django connection. Django's own `close` would return the driver's connection to
+        # the pool, so we close the driver's connection directly.
+        connection.connection.close()
     names = ("invalidate", "terminate", "close")  # SQLAlchemy, asyncpg, the others
     return next(getattr(connection, name) for name in names if hasattr(connection, name))()

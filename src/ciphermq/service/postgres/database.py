@@ -100,8 +100,8 @@ class PostgresDatabase(ServiceDatabase):
         self._settings = KnownSettings()
         self._checking_login = threading.Lock()
         self._was_refused = False
-        """Whether the application's pool has failed to log in with a permanent error, although the
-        service's own login worked. If that happens twice in a row, the service ends.
+        """Whether a login of the application's pool has failed with a permanent error, such as a
+        wrong password, since a call last got a connection. A second such failure ends the service.
         """
         self._is_adopted = not self._pool.is_applications
         """Whether the service's own connections are known to use the same role and search path as
@@ -125,7 +125,9 @@ class PostgresDatabase(ServiceDatabase):
                 outbox.create_tables()
                 outbox.write(record_outbox_owner(identity.name, remedy))
                 may_mark = "SELECT 1 WHERE has_table_privilege('ciphermq_outbox_source', 'INSERT')"
-                if outbox.read(query(may_mark)):  # a role that only sends may lack this privilege
+                # Mark the Outbox as a service's, so that its relays keep rejected messages. A
+                # database role that only sends messages may lack the privilege for that.
+                if outbox.read(query(may_mark)):
                     outbox.write(rejected_messages.mark_as_services())
             self._opened_outbox = outbox
         return self._opened_outbox
@@ -336,8 +338,9 @@ class PostgresDatabase(ServiceDatabase):
         """Discard the connection of a transaction that could not begin. This method may block."""
         borrowed.must_discard = True
         if isinstance(error, UsageError):
-            # A `UsageError` here means that the pool's connections are unsuitable. Counting it
-            # against the message would get every message rejected, so we end the service instead.
+            # A `UsageError` here means that the pool's connections are unsuitable. If it counted as
+            # a failed attempt, every message would end up rejected. So we raise an `InboxError`,
+            # which ends the service.
             raise InboxError(str(error)) from error
         self._note_read_only(error)
 
@@ -357,9 +360,9 @@ class PostgresDatabase(ServiceDatabase):
     def _check_pool(self) -> None:
         """Raise `InboxError` if the application's pool still connects to a former primary.
 
-        This is called at the start of the next call, and not where the read-only error is caught.
-        An error raised there would have the read-only error as its `__context__`, and would be
-        taken for a temporary outage.
+        `_note_read_only` detects that condition while it handles a read-only error. It can't raise
+        the `InboxError` itself, because the read-only error would become the `__context__`, and
+        make it look like a temporary outage. So the next handler call runs this check instead.
         """
         if self._has_stale_pool:
             raise InboxError(
@@ -445,12 +448,13 @@ class PostgresDatabase(ServiceDatabase):
         return asyncio.run_coroutine_threadsafe(borrowed_session_async(pool), self._loop).result()
 
     def _adopt_from_sender(self, session: ApplicationSession) -> None:
-        """Copy the role and the search path from the `db` that was passed to a send.
+        """Give the service's own connections the role and the search path of the `db` that was
+        passed to `send`. `session` describes that `db`.
 
-        We would rather ask a connection from the application's pool. But in a process that only
-        sends, the pool may have no second connection to spare. `db` may not come from that pool, so
-        we never create an Outbox in a schema that only `db` uses: there might be no relay to read
-        it.
+        We would rather copy them from a connection of the application's pool. But in a process that
+        only sends, the pool may have no second connection to spare. `db` might come from somewhere
+        other than that pool, so we copy its settings only if its search path already has an Outbox.
+        A new Outbox in a schema that only `db` uses might have no relay to read it.
         """
         if session.has_outbox:
             self._adopt(session)

@@ -24,8 +24,8 @@ class ServiceInbox(PostgresInbox):
     """An Inbox that skips the duplicate lookup before a first delivery, and relies on the handler's
     transaction to find duplicates.
 
-    It starts doing so once a handler's transaction has shown that the isolation level is not
-    serialisable.
+    The lookup is skipped only once a handler's transaction has shown that the isolation level is
+    not ``SERIALIZABLE``.
     """
 
     _has_written_entry = False
@@ -44,13 +44,14 @@ class ServiceInbox(PostgresInbox):
     async def prune_in_steps(self, remember: float) -> AsyncIterator[int]:
         """See `ServiceDatabase.prune_inbox`. This takes no further connection."""
         remember_ms = int(remember * 1000)
-        # Pruning stores a cut-off time, and later deletes the rows before it. A long-running
-        # snapshot may keep a new cut-off from being used yet. So we first delete up to the cut-off
-        # that the previous prune has stored.
+        # A prune stores a cut-off time, and deletes the older rows only once every open snapshot
+        # can see that cut-off. A long-running transaction can therefore block deletion up to a new
+        # cut-off. So before we store a new one, we delete up to the previous prune's cut-off.
         async for count in self._deleting(remember_ms):
             yield count
         await self._own.run_async(tables.forget_before(self._now_ms(), remember_ms))
-        # The caller pauses here, which lets statements that began before the new cut-off end.
+        # The caller pauses after each step. This empty step gives running statements time to end,
+        # because their snapshots can't see the new cut-off.
         yield 0
         async for count in self._deleting(remember_ms):
             yield count
@@ -64,8 +65,8 @@ class ServiceInbox(PostgresInbox):
     def _joined_entry(
         self, work: tables.Work, seq: int, handler_timeout: float
     ) -> JoinedWrite | None:
-        # The first ordinary write of an Inbox row also checks the version of the tables. So we send
-        # a row together with BEGIN only after that has happened.
+        # To save a round trip, a message's Inbox row can be sent together with BEGIN. But the first
+        # row must be written in the ordinary way, because that also checks the tables' version.
         if not (self._has_written_entry and len(work) == 1):
             return None
         return tables.new_entry(*work[0], seq, handler_timeout)
@@ -83,9 +84,9 @@ class ServiceInbox(PostgresInbox):
         self._has_written_entry = True
         if marks.with_others is not None:
             self.trust_entries()
-        # At this connection's isolation level, the insert could not search for other Inbox rows of
-        # the same message. But `admit` may have skipped its lookup, relying on that search. So we
-        # look up every batch now.
+        # Normally the insert above also searches for earlier Inbox rows of the same message, and
+        # `admit` skips its own lookup of duplicates for that reason. At this connection's isolation
+        # level, the insert could not search. So we make `done_before` do the lookup.
         elif searches and self._trusts_entries:
             marks = marks._replace(with_others={origin.batch_id for origin, _ in work})
         return (yield from tables.done_before(work, marks))

@@ -40,18 +40,19 @@ for its handlers.
 """
 
 SERVICE_SILENT_CONNECTION: Final = 10.0  # limit
-"""Seconds after which a service checks on a transaction that is still open. If another server has
-become the primary, the service closes its connections to the former one. It also closes a
-connection whose ``BEGIN`` has had no answer for three times as long, unless that connection waits
-for a lock.
+"""Seconds that a transaction may be open before the service checks for a PostgreSQL failover. If
+another server has become the primary, the service closes its connections to the former primary. The
+service also closes a connection whose ``BEGIN`` has had no answer for three times as long, unless
+that connection waits for a lock.
 """
 
 _KEEPALIVE: Final = (
     "SET LOCAL tcp_keepalives_idle = 30; SET LOCAL tcp_keepalives_interval = 10;"
     " SET LOCAL tcp_keepalives_count = 3"
 )
-"""Makes PostgreSQL notice a dead client within a minute, not the default two hours. If this machine
-fails inside a handler's transaction, the message stays locked for the other replicas until then.
+"""Makes PostgreSQL notice a dead client within a minute, not the default two hours. That matters if
+this machine fails inside a handler's transaction: the transaction's locks keep other replicas from
+handling the message until PostgreSQL notices.
 """
 
 _RESET: Final = (
@@ -76,10 +77,10 @@ class _Session(PooledSession):
         role = info.local.get("role", "").replace('"', '""')
         settings = _KEEPALIVE + f'; SET LOCAL ROLE "{role}"' * bool(role)
         reset = "; ".join([_RESET, *info.poolers_settings])
-        # To save a round trip, a message's Inbox row can be inserted together with BEGIN
-        # (`may_join`), by a prepared statement. That can't work behind a pooler, where each
-        # transaction may get another server session, which lacks the statement. The statement also
-        # reads the Inbox, which would make serialisable transactions conflict.
+        # `may_join` lets a prepared statement insert a message's Inbox row in the same round trip
+        # as BEGIN. We turn that off in two cases. Behind a pooler such as PgBouncer, each
+        # transaction may get another server session, which lacks the prepared statement. And
+        # serialisable transactions would conflict, because the statement also reads the Inbox.
         super().__init__(settings, reset, may_join=not (info.has_pooler or info.is_serialisable))
         self.server = info.server
         self.pid = pid
@@ -236,9 +237,10 @@ class OwnPool:
 
     def _note_error(self, session: _Session, error: Exception) -> None:
         """Close this connection and all idle ones, if `error` would occur on each of them too."""
-        # If one connection is read-only, there has been a failover, and the others lead to the
-        # former primary too. A permanent Inbox error ends the service only if it occurs again on a
-        # new connection, so the retry must not get an old one.
+        # Two kinds of error concern the idle connections too. A read-only error means that there
+        # has been a failover, so they lead to the former primary as well. After a permanent Inbox
+        # error, the service retries once to see whether a new connection fails too, so that retry
+        # must not get an old connection.
         is_final = isinstance(error, InboxError) and not error.temporary
         if is_final or failures.is_read_only(error):
             session.interrupt()
@@ -287,8 +289,11 @@ class OwnPool:
         return session.is_reset and len(self._sessions) <= self._slots.limit
 
     async def _keep_async(self, connection: Any) -> None:
-        """Note that a connection which returns to asyncpg's pool is idle, or raise to make the pool
-        close it. This replaces asyncpg's own reset of the connection, which takes a round trip.
+        """Mark a connection as idle when it returns to asyncpg's pool. If the connection must not
+        be kept, raise an error, which makes the pool close it.
+
+        The pool calls this method in place of its own reset of the connection, which would take a
+        round trip.
         """
         if not self._may_keep(connection.ciphermq_session):
             raise asyncpg.InterfaceError("the connection is not kept")  # the pool closes it
@@ -332,9 +337,10 @@ class OwnPool:
         sessions = self._sessions.copy()
         if all(each.borrowed_for(now) < SERVICE_SILENT_CONNECTION for each in sessions):
             return
-        # A ``BEGIN`` may carry the insert of a message's Inbox row. That insert waits for a lock
-        # while another replica handles a copy of the same message. Such a wait is no outage, so we
-        # ask which connections are waiting for a lock.
+        # With `may_join`, ``BEGIN`` is sent together with the insert of a message's Inbox row. If
+        # another replica is handling a copy of the same message, that insert waits for a lock, and
+        # the connection seems not to answer. To tell such a wait from an outage, we ask the server
+        # which connections are waiting for a lock.
         may_wait = any(each.may_join and each.is_unanswered(now) for each in sessions)
         primary, lock_waiters = await self._ask_primary(about_locks=may_wait)
         for session in sessions:
@@ -361,7 +367,9 @@ class OwnPool:
         rows = []
         try:
             if about_locks:
-                with suppress(Exception):  # without an answer, the connection counts as silent
+                # If this query fails, we report no lock waiters. The caller then closes every
+                # connection whose BEGIN has had no answer for too long.
+                with suppress(Exception):
                     rows = await connection.fetch(_LOCK_WAITERS, timeout=SERVICE_SILENT_CONNECTION)
         finally:
             connection.terminate()

@@ -105,9 +105,9 @@ class PostgresSharedTransaction(SharedTransaction):
         """
         names, catalog = self._known.names, self._known.catalog
         ((values, version, temporary),) = yield Sql(_BEGIN, list(names))
-        # A temporary table may be emptied at each commit, and calls that share a commit would then
-        # see each other's rows. The catalog doesn't say which tables are like that, so we refuse to
-        # share if there is any.
+        # A temporary table can be declared to lose its rows at each commit. With only one commit
+        # for several calls, those calls would see each other's rows in it. PostgreSQL's catalog
+        # doesn't show which tables are declared that way, so any temporary table prevents sharing.
         if temporary:
             raise CannotShare("the connection has temporary tables, which the calls would share")
         if version != catalog[0]:

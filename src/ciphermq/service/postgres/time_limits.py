@@ -1,8 +1,9 @@
-"""Remembers whether PostgreSQL limits how long a service's transactions may last or be idle.
+"""Increases PostgreSQL's transaction timeouts where a handler needs more time than they allow.
 
-Such a limit must be raised to fit the handler's timeout, but most databases set none. Without a
-prepared statement, planning the SQL that raises the limits would take noticeable time for each
-message. So once a transaction has found the limits off, later transactions only read them.
+PostgreSQL can limit how long a transaction may last or be idle. Such a timeout must be increased to
+fit the handler's timeout, but most databases set none. Without a prepared statement, planning the
+SQL that increases the timeouts would take noticeable time for each message. So once a transaction
+has found the timeouts switched off, later transactions only check that they are still off.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ zeros if both are off.
 
 class TimeLimits:
     """Remembers whether the database has a timeout for transactions. Threads share this object
-    without a lock, since a race costs only one further statement.
+    without a lock, because a race at worst causes one extra SQL statement.
     """
 
     def __init__(self) -> None:
@@ -33,16 +34,20 @@ class TimeLimits:
         """
 
     def columns(self, timeout: float) -> str:
-        """Return SQL columns to add to the statement that inserts a message's Inbox row. They read
-        PostgreSQL's transaction timeouts. Unless those are known to be off, the columns first raise
-        them to fit the handler's `timeout`.
+        """Return SQL expressions to add as result columns to the insert of a message's Inbox row.
+
+        The last expression reads PostgreSQL's transaction timeouts. Unless the timeouts are known
+        to be off, earlier expressions increase them to fit the handler's `timeout`.
         """
         return _READ if self._are_on is False else f"{_raising(timeout)}, {_READ}"
 
     def check(self, columns: str, last_value: str, timeout: float) -> Operation[None]:
-        """Note whether the database has a transaction timeout. `last_value` is the result of the
-        last of `columns`. If somebody has switched a timeout on since the previous transaction,
-        `columns` has not raised it, so raise it with a separate statement.
+        """Note whether the database has a transaction timeout, and increase it if that is still
+        needed.
+
+        `columns` is the SQL that the method `columns` has returned, and `last_value` is the value
+        of its last column. If somebody has switched a timeout on since the previous transaction,
+        that SQL has only read the timeout. A separate statement then increases it.
         """
         if not last_value.strip("0"):
             self._are_on = bool(self._are_on)

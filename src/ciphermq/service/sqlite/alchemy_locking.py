@@ -130,8 +130,9 @@ def _after_statement(
 
 @cache
 def _warn_of_plain_begin() -> None:
-    # We don't change the statement to BEGIN IMMEDIATE: every read-only session would then take the
-    # write lock, and two sessions in one thread would wait for each other.
+    # We only warn, and don't turn the application's BEGIN into BEGIN IMMEDIATE. Otherwise even
+    # read-only sessions would take the write lock, and two sessions in one thread would wait for
+    # each other.
     _log.warning(
         "the engine sends a plain BEGIN. A transaction that reads and then writes fails with "
         '"database is locked" if the service has written in between',

@@ -39,8 +39,9 @@ from ciphermq.service.sqlite.writers import WriterQueue
 T = TypeVar("T")
 
 _LONGEST_QUEUE_WAIT: Final = 3600.0
-"""Seconds that a call may wait for other handlers' transactions before its own timeout begins. If
-those transactions make no progress, `HandlerQueue` ends the wait much sooner.
+"""Seconds that a call may wait for other handlers' transactions to end, before the wait counts
+towards the call's own timeout. If those transactions make no progress, `HandlerQueue` ends the wait
+much sooner.
 """
 
 _writing: ContextVar[Sequence[object]] = ContextVar("ciphermq_writing", default=())
@@ -90,8 +91,9 @@ class SqliteDatabase(ServiceDatabase):
         self.check_not_replaced(StoreError)
         if not self._file().parent.is_dir():
             raise UsageError(f"the directory of the database {self._file()} doesn't exist")
-        # With `movable`, the connection may pass from thread to thread. A web framework may enter a
-        # transaction, use it and leave it in three different threads.
+        # `movable` lets different threads use the connection, one after another. We need that
+        # because a web framework may begin a transaction in one thread, use it in a second, and end
+        # it in a third.
         return closing(
             SqliteStore(
                 self._file(),
@@ -188,8 +190,8 @@ class SqliteDatabase(ServiceDatabase):
         try:
             yield
         finally:
-            # Commit hooks run in copies of the context, which still refer to this list. We empty
-            # it, so that a hook may open a new transaction.
+            # A commit hook may run in a copy of this context, where `_writing` still refers to
+            # `held`. We empty that list, so that the hook may open a new transaction.
             held.clear()
             _writing.set(former)
 
@@ -203,9 +205,9 @@ class SqliteDatabase(ServiceDatabase):
         with rows_as_tuples(db):
             store = self._store_on(db)
             added = self._outbox.add(store, message, options)
-            # Record in the database that a service uses this Outbox. We do that at every send,
-            # because a rollback removes the record, and `open` never runs in a process that only
-            # sends.
+            # Mark the Outbox as a service's, so that its relays keep rejected messages. We write
+            # the mark at every send, because a rollback may have removed an earlier one, and a
+            # process that only sends never calls `open`.
             perform_on(store, rejected_messages.mark_as_services())
         self._sends += 1
         return added

@@ -1,9 +1,12 @@
-"""Lets Django's views wait for SQLite's write lock, for which a service now competes.
+"""Makes Django's views wait for SQLite's write lock, and not fail, when a service writes too.
 
-`atomic` sends a plain ``BEGIN``. If such a transaction reads first, and a handler or the relay then
-writes, its own first write fails at once with "database is locked". ``BEGIN IMMEDIATE`` waits. A
-project that has set Django's option ``transaction_mode`` keeps its choice. This module also tracks
-the connection's open cursors, for the reason that `orm.sqlite_cursors` gives.
+Django's `atomic` begins a transaction with a plain ``BEGIN``. Suppose that the transaction reads,
+and a handler or the relay then writes. The transaction's first write now fails at once with
+"database is locked". So this module sends ``BEGIN IMMEDIATE`` instead, which waits for the lock at
+the start, unless the project has set Django's option ``transaction_mode``.
+
+This module also tracks the connection's open cursors, for the reason that `orm.sqlite_cursors`
+gives.
 """
 
 from __future__ import annotations

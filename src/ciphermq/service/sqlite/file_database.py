@@ -156,8 +156,9 @@ class SqliteSharedTransaction(SharedTransaction):
 def _unwrapping_integrity_errors() -> Iterator[None]:
     """Raise the handler's `IntegrityError` in place of the `InboxError` that wraps it.
 
-    A deferred constraint fails only at the Inbox's commit, but is the handler's fault. As an
-    `InboxError`, it would end the service at each delivery of the message.
+    If a handler violates a deferred constraint, SQLite reports that only when the Inbox commits.
+    The violation must count as the handler's failure, because an `InboxError` would end the service
+    at each delivery of the message.
     """
     try:
         yield

@@ -55,8 +55,8 @@ class SqliteGuard:
         self.savepoints = 0
         """How many savepoints were created, minus how many were released."""
         self.defers_keys = False
-        """Whether `PRAGMA defer_foreign_keys` was set. It is the only setting that lasts until the
-        commit, and would apply to later calls in the same transaction.
+        """Whether the application has set `PRAGMA defer_foreign_keys`. That pragma stays in force
+        until the commit, so it would affect later handler calls that share the transaction.
         """
         self._db = db
         self._may_commit = may_commit
@@ -118,9 +118,9 @@ def guarding(
     """Keep the application from committing or rolling back `db` during the block, and give `db` the
     row factory `rows`.
 
-    `owner` is the object whose `close` the application could call, and which is refused too: the
-    connection, or an ORM's object around it. Raises `UsageError` if anything was refused, even if
-    the block has caught that error.
+    Calling `owner.close` is refused too. `owner` is the connection itself, or an ORM's object
+    around it. If the application has tried anything that is refused, `UsageError` is raised, even
+    if the application has caught the original error.
     """
     guard = SqliteGuard(db, may_commit)
     db.set_authorizer(guard.authorise)
@@ -145,10 +145,11 @@ def guarding(
 
 @contextmanager
 def cancelling(db: sqlite3.Connection) -> Iterator[Callable[[], None]]:
-    """Yield a function that any thread can call to make the block's long statements fail.
+    """Yield a function that cancels the long-running statements on `db` until the block ends. Any
+    thread may call that function.
 
     Don't use this in the main thread: sqlite3 would swallow an exception that a signal handler
-    raises inside the progress handler.
+    raises inside the progress callback, by which we cancel statements.
     """
     # We use a progress handler and not `db.interrupt()`. While a cursor has unread rows, an
     # interrupt would also abort our own later statements.

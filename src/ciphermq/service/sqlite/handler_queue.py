@@ -1,9 +1,9 @@
 """Makes handlers write to a SQLite file one at a time, with pauses for the application's writes.
 
 SQLite has no queue for its write lock: a waiting writer tries again every 0.1 s. A handler with a
-backlog takes the lock again at once, so a view would never get it. So the handlers pause regularly.
-The handlers wait for each other in this queue, and not in SQLite. Otherwise one handler would take
-the lock during another's pause.
+backlog would retake the lock immediately after each commit, and a web view would never get it. So
+the handlers pause regularly. They wait for each other in a `HandlerQueue`, and not in SQLite,
+because otherwise one handler would take the lock during another's pause.
 """
 
 from __future__ import annotations

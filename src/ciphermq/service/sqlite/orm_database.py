@@ -1,8 +1,8 @@
 """A service's database in SQLite, on the connections of Django or SQLAlchemy.
 
 The Inbox begins and commits its transaction directly on the `sqlite3` connection, as it does
-without an ORM. We also open one of the ORM's transactions around it. The ORM then finds nothing
-left to commit, but it needs that transaction to allow savepoints and to run the commit hooks.
+without an ORM. Around that, we also open a transaction through the ORM, although it will have
+nothing left to commit. Without it, the ORM would not allow savepoints or run commit hooks.
 """
 
 from __future__ import annotations
@@ -228,8 +228,8 @@ class SqliteOrmDatabase(SqliteDatabase):
                 )
         elif hasattr(connection, "engine"):
             is_sources = isinstance(source, AlchemySource) and connection.engine is source.engine
-            # SQLAlchemy must know of a transaction, or the application's `commit()` would do
-            # nothing.
+            # SQLAlchemy's `commit()` does nothing unless SQLAlchemy has begun a transaction itself.
+            # So begin one, or the application's commit would not store the message.
             if not connection.in_transaction():
                 connection.begin()
             prepare_engine(connection.engine)  # it may be a second engine for the same file
@@ -263,8 +263,9 @@ class _OrmSharedTransaction(SharedTransaction):
         self._parts.append(part)
         self.count += 1
         self._context_of_hooks = copy_context()
-        # Commit hooks may read thread-local state that the next call would change. So a call with
-        # hooks ends the transaction.
+        # If this call has left state behind, no further call may share the transaction. The same
+        # holds if it has commit hooks, because they may read thread-local state that the next call
+        # would change.
         if self._guard.has_state:
             self.ends_because = HAS_SQLITE_STATE
         elif part.has_hooks():
@@ -299,9 +300,9 @@ def _orm_transaction(connection: Any, raw: Any) -> Iterator[None]:
                     stack.enter_context(atomic(connection.alias))
                 else:
                     stack.enter_context(connection.begin())
-                # The ORM has sent BEGIN, or the driver keeps a transaction open. We end that
-                # transaction, because the Inbox or the Outbox can make its commit durable only if
-                # it begins the transaction itself.
+                # SQLite may now be in a transaction, because the ORM has sent BEGIN or the driver
+                # always keeps one open. We end that transaction, because the Inbox or the Outbox
+                # can make a commit durable only if it has begun the transaction itself.
                 if is_always_open:
                     raw.autocommit = True
                     stack.callback(setattr, raw, "autocommit", False)

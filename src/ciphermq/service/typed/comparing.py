@@ -1,8 +1,8 @@
-"""Decides whether a value has arrived as it was sent.
+"""Decides whether a value that was read back from JSON is the same as the value that was sent.
 
 `==` is too weak for this, because a class can leave fields out of `==`, or not define it. `==` is
-also too strict: a value may be converted to its field's type, or to a JSON type under `Any`, as
-long as its JSON stays the same.
+also too strict, because we allow conversions that leave the JSON the same. A value may be converted
+to its field's annotated type, or to a plain JSON type if the annotation is `Any`.
 """
 
 from __future__ import annotations
@@ -124,8 +124,8 @@ class Comparison:
             found = self._of_field(before, after, part, record, field.name)
             if found is None and self._doubt is earlier:
                 continue
-            # Ignore a difference in a field that its class excludes, since that field is not meant
-            # to be sent.
+            # Ignore a difference in a field that is not meant to be sent: one that is left out of
+            # both `__init__` and `==`, or one that pydantic excludes from the JSON.
             if records.is_incidental(record.cls, field.name) or (
                 record.is_pydantic_class and _is_excluded(part.metadata[-1], before)
             ):
@@ -147,9 +147,9 @@ class Comparison:
             return self._first(sent.values(), (got[key] for key in sent), parts)
         if len(sent) != len(got):
             return _changed()
-        # JSON's keys are always text, so the number 1 is written as "1" when it is a key. To
-        # compare the dicts' keys as JSON has them, encode each dict with its values replaced by
-        # their positions.
+        # The keys differ in Python, but may be the same in JSON, where keys are always text: both 1
+        # and "1" are written as "1". To compare only the keys, replace each dict's values with
+        # their positions, and compare the JSON of the results.
         is_same = keys.bare.kind is not Kind.UNION and self._has_same_json(
             *(dict(zip(each, range(len(each)), strict=True)) for each in (sent, got))
         )
@@ -181,7 +181,8 @@ class Comparison:
         if self._write is None or got is None or hasattr(got, "get_secret_value"):
             return found
         if isinstance(sent, Enum) and isinstance(got, Enum) and sent.name != got.name:
-            return found  # the same value has another name, and so another meaning
+            # Enum members with different names mean different things, even if their values match.
+            return found
         if shape.kind is not Kind.ANY and (isinstance(sent, BINARY) or isinstance(got, BINARY)):
             # Bytes are written as base64 text, so they have the same JSON as that text. But the
             # text is a different value, so compare the values and not their JSON.

@@ -85,8 +85,9 @@ def _decoder(shape: TypeShape) -> Decoder:
         # another member of the union, such as a UUID. Try those members before `str`.
         members = sorted(shape.members, key=lambda each: each.bare.cls is str)
         shape = TypeShape(shape.annotation, Kind.UNION, parts=members)
-    # Release 2.0.0b3 accepted the annotations for which `reads_laxly` is true. Programs may rely on
-    # that, so only the other annotations are checked for ambiguous unions with `str`.
+    # Refuse ambiguous unions with `str`, such as `list[UUID | str]`. Annotations for which
+    # `reads_laxly` is true are exempt, because release 2.0.0b3 accepted them, and existing programs
+    # must keep working.
     if not reads_laxly(shape):
         for part in _inner_shapes(shape):
             _check_text_unions(part, set())
@@ -114,7 +115,8 @@ def _is_plain(union: TypeShape) -> bool:
 def _inner_shapes(shape: TypeShape) -> list[TypeShape]:
     """Return the types nested in `shape` outside of any class's fields, such as a list's item type.
 
-    Only the receiver's annotation names these types, so `send` can't check values against them.
+    `send` checks a value against the annotations of its class's fields. It can't do that for these
+    types, because they appear only in the receiving handler's annotation.
     """
     found: list[TypeShape] = []
     for member in (each.bare for each in shape.members):

@@ -131,7 +131,7 @@ def _check_read_back(value: Any, loose: list[LooseField], data: bytes | None = N
 def _reader(shape: TypeShape) -> Callable[[Any, bytes | None, list[LooseField]], Any] | None:
     """Return a function that reads a value of this type back from its JSON.
 
-    Return None if no handler could validate the class, so that there is nothing to check.
+    Return None if this type can't be read with validation. The caller then skips its check.
     """
     if pydantic_parts.unvalidated_classes(shape):
         return None
@@ -147,16 +147,18 @@ def _reader(shape: TypeShape) -> Callable[[Any, bytes | None, list[LooseField]],
         try:
             return read_whole(data or write_part(value))
         except Misfit as misfit:
-            # The JSON doesn't fit the class. If pydantic wrote that JSON, it may have lost data,
-            # because pydantic writes according to the annotations. So only other classes are read
-            # again, field by field, to find the field that doesn't fit.
+            # The JSON doesn't fit the class. To find the field at fault, we read the value again
+            # field by field. We don't do that for a pydantic class: pydantic writes according to
+            # the annotations, so its JSON may already have lost data, and the error stands.
             is_whole = shape.kind is Kind.RECORD and not shape.is_pydantic_class
             if isinstance(misfit, Ambiguous) or not is_whole:
                 raise
             problem = misfit.problem
         known = len(loose)
         got = value
-        with suppress(TypeError):  # only pydantic can read this class, and only as a whole
+        # A `TypeError` means that the class can't be read field by field, because only pydantic can
+        # read it.
+        with suppress(TypeError):
             got = _read_by_fields(value, shape, loose)
         if len(loose) == known:
             loose.append(LooseField(shape, "", problem))
@@ -207,7 +209,9 @@ def _read_by_fields(value: Any, record: TypeShape, loose: list[LooseField]) -> A
         # field is the cause. So report this field only if nothing inside it was reported.
         if problem is not None and len(loose) == known:
             loose.append(LooseField(record, name, problem))
-        if has_hooks:  # the hooks must not change the sender's own objects
+        # A hook such as `__post_init__` may change the field's value, so give it a copy and not the
+        # sender's own object.
+        if has_hooks:
             values[name] = _copy(part)
     try:
         return records.build(record.cls, values)

@@ -120,7 +120,8 @@ class LooseComparison(Comparison):
 
     def _of_items(self, sent: Any, got: Any, shape: TypeShape) -> Misfit | None:
         if len(sent) != len(got) and type(sent) is not type(got) and not self._in_pydantic:
-            # A list with duplicates was sent in a field that is annotated as a set.
+            # The collection has changed both its class and its length, as when a list with
+            # duplicates is sent in a field that is annotated as a set. Compare it as a whole.
             return self._of_converted(sent, got, shape)
         return super()._of_items(sent, got, shape)
 
@@ -129,7 +130,9 @@ class LooseComparison(Comparison):
         if found is None or self._in_pydantic or not self._path or not may_hold(shape, got):
             return found
         if isinstance(sent, BINARY) or (isinstance(sent, Enum) and isinstance(got, Enum)):
-            return found  # a real loss: JSON doesn't show that a value was bytes, or which enum
+            # This is a real loss of information, and not just a loose annotation. The JSON doesn't
+            # show that a value was bytes, or to which enum a value belonged.
+            return found
         try:
             without_hooks = part_reader(self._path[-1][0], shape, is_lax=True)(write_part(sent))
         except (Misfit, TypeError):

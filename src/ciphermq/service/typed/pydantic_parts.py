@@ -1,8 +1,8 @@
 """Reads JSON with pydantic, and closes two gaps in pydantic's validation.
 
-The gaps are that pydantic accepts some types that no JSON can fit, and that it takes the first
-class of a union that fits. Importing pydantic is slow, so it is imported inside the functions that
-need it.
+First, pydantic accepts some annotations that no JSON could ever satisfy. Second, if the JSON fits
+several classes of a union, pydantic silently chooses one. Importing pydantic is slow, so it is
+imported inside the functions that need it.
 """
 
 from __future__ import annotations
@@ -137,9 +137,10 @@ def _needs_object(schema: Any) -> bool:
 
 
 class _UnionGuard:
-    """Checks JSON that pydantic has accepted for parts that fit several classes of a union.
+    """Checks whether any part of a JSON document fits several classes of a union.
 
-    pydantic would silently choose one class. This check applies the rule of the module `unions`.
+    pydantic would silently choose one of those classes. So after pydantic has accepted the JSON,
+    this class applies the stricter rule of the module `unions`.
     """
 
     def __init__(self, root: TypeShape) -> None:

@@ -4,9 +4,9 @@ The two libraries, msgspec and pydantic, write some values differently: bytes ar
 and text for pydantic. So pydantic reads its own classes and types, and msgspec reads whatever it
 can read whole. A type that mixes the two is split here, read part by part, and put together again.
 
-Releases up to 2.0.0b3 let pydantic read the whole of some annotations, and pydantic accepts `"1"`
-as the number 1. Stored messages rely on that. So for those annotations, a value that msgspec
-rejects gets a second, lax reading.
+For some annotations, releases up to 2.0.0b3 let pydantic read the whole payload. pydantic is lax:
+it accepts `"1"` as the number 1, and stored messages may rely on that. So for those annotations, a
+value that msgspec rejects is read a second time, with pydantic's lax rules.
 """
 
 from __future__ import annotations
@@ -78,7 +78,9 @@ class _Readers:
     def of(self, shape: TypeShape, *, is_lax: bool = False) -> _Read:
         """Return the reader for `shape`. With `is_lax`, the reader accepts `"1"` for 1."""
         if shape.kind is Kind.RECORD and issubclass(shape.cls, msgspec.Struct):
-            is_lax = False  # every release has read a `msgspec.Struct` strictly
+            # Lax reading keeps us compatible with earlier releases. A `msgspec.Struct` doesn't need
+            # it, because every release has read such a class strictly.
+            is_lax = False
         elif shape.kind is Kind.RECORD and dataclasses.is_dataclass(shape.cls):
             is_lax = is_lax or reads_laxly(shape)
         key = (shape, is_lax)
@@ -121,7 +123,9 @@ class _Readers:
                 return self._mapping(shape, is_lax)
             case Kind.RECORD if not _is_for_pydantic(shape):
                 return self._record(shape, is_lax)
-            case Kind.ANY:  # a type variable, whose bound msgspec can't read
+            case Kind.ANY:
+                # This is a type variable that is bound to a type which msgspec can't read. Read the
+                # value as that type.
                 return self.of(shape_of(getattr(shape.annotation, "__bound__", None) or Any))
         for base in (str, bytes):
             if shape.cls and issubclass(shape.cls, base) and not uses_pydantic(shape):
@@ -134,8 +138,9 @@ class _Readers:
             checks.append(_limit_check(shape.bare, limits))
         if not any(map(_is_of_pydantic, shape.metadata)):
             return _then(self.of(shape.parts[0], is_lax=is_lax), *checks)
-        # msgspec has written this value. pydantic can read that JSON, unless the value contains a
-        # class with fields or bytes, which the two libraries write differently.
+        # The type has pydantic's `Annotated` metadata, but the sender wrote the value with msgspec.
+        # pydantic can read that JSON, unless the value contains bytes or a class with fields, which
+        # the two libraries write differently.
         is_simple = not any(it.kind is Kind.RECORD or it.cls in BINARY for it in shape.walk())
         if is_simple or (check := pydantic_parts.checker(shape.metadata)) is None:
             _check_no_base64(shape)
@@ -239,7 +244,9 @@ def _or_else(decode: Callable[[bytes], Any], read_laxly: _Read) -> _Read:
         try:
             return decode(data)
         except msgspec.ValidationError as error:
-            if error.__cause__ is not None:  # a `__post_init__` raised, so don't read again
+            # An error with a cause was raised by the class's `__post_init__`, and not by a wrong
+            # JSON type. So don't try the lax reading.
+            if error.__cause__ is not None:
                 raise
         return read_laxly(data, choices)
 

@@ -3,11 +3,13 @@
 A tag is a `Literal` field, or the tag of a msgspec struct, that has a different value in each
 class. If the JSON has a tag, the tag decides. Otherwise exactly one class must fit the JSON.
 
-A class doesn't fit if it would drop fields that another class accepts. A member that contains no
-class with fields, such as `dict`, takes the JSON that no class fits. If that member is listed
-first, it also takes JSON from which every class would drop fields. When several classes fit
-equally, a class is ruled out if the JSON lacks a field that `send` would have written for it. The
-first class is chosen if that rules out all the others, but not the first class itself.
+A class doesn't fit if it would drop fields that another class accepts. A member such as `dict`,
+which contains no class with fields, is chosen if no class fits. If that member is listed first, it
+is also chosen if every class would drop fields.
+
+If several classes fit equally well, we check for each whether the JSON has all the fields that
+`send` would have written for that class. If the first class passes this check and no other does,
+the first class is chosen.
 """
 
 from __future__ import annotations
@@ -216,8 +218,9 @@ def _best(values: dict[TypeShape, Any], data: bytes, is_field: bool) -> list[Typ
     if len(values) == 1:
         return list(values)
     if dropped := {each: set(_dropped(each, data)) for each in values if each.has_record}:
-        # A member such as `dict` that is listed first wins if every class would drop fields. In a
-        # class's field, it always wins, as it does in a pydantic model.
+        # Suppose that the first member is a type such as `dict`, which contains no class with
+        # fields. That member wins if every class would drop some of the JSON's fields. If the union
+        # is the type of a class's field, that member always wins, as in pydantic.
         if (first := next(iter(values))) not in dropped and (is_field or all(dropped.values())):
             return [first]
         return [it for it in dropped if not any(other < dropped[it] for other in dropped.values())]

@@ -99,8 +99,8 @@ def _is_dataclass(value: object) -> bool:
 def _write_dataclass(value: Any) -> bytes:
     """Return the JSON of a pydantic dataclass that is nested in another value.
 
-    Receivers expect the JSON that msgspec writes for a dataclass. pydantic writes it instead only
-    if the class can't read msgspec's JSON back.
+    We prefer msgspec's JSON, because receivers expect that form for a dataclass. We use pydantic's
+    JSON only if the class can't read the same value back from msgspec's.
     """
     with suppress(TypeError):
         if _is_read_back(value, data := _ENCODER.encode(value)):
@@ -131,9 +131,10 @@ def _with_computed_fields(value: Any, data: bytes) -> bytes:
 
 
 def _merge(value: Any, data: bytes, complete: bytes, *, ignores_extra: bool) -> bytes:
-    """Return the JSON `data`, with the computed fields copied from the JSON `complete`.
+    """Return the JSON `data` with pydantic's computed fields added.
 
-    A computed field is copied only if its class ignores extra fields when it reads JSON.
+    `data` and `complete` are both the JSON of `value`, but only `complete` has the computed fields.
+    A computed field is added only if its class ignores extra fields when it reads JSON.
     """
     if data == complete:
         return data

@@ -31,7 +31,8 @@ async def aiosqlite_connection(db: Any) -> Any:
 def begin_on_aiosqlite(connection: Any) -> bool:
     """Begin a transaction unless the connection autocommits, and return whether one is open.
 
-    `connection` is the blocking side of an `AsyncConnection`, so call this through `run_sync`.
+    Call this function through `AsyncConnection.run_sync`, which passes SQLAlchemy's underlying
+    synchronous `Connection` as `connection`.
     """
     driver = connection.connection.driver_connection
     if not connection.in_transaction():  # otherwise SQLAlchemy's `commit` would do nothing
@@ -58,7 +59,9 @@ class AiosqliteDatabase:
         return nullcontext()
 
     def transaction(self, *, alone: bool = False) -> NoReturn:
-        """Raise `UsageError`, as an asynchronous engine on PostgreSQL does."""
+        """Raise `UsageError`, because an async engine can't open a blocking transaction. A real
+        service with an async engine on PostgreSQL refuses that too.
+        """
         raise UsageError("the service's engine is asynchronous: write `async with`")
 
     def savepoint(self, _borrowed: object) -> NoReturn:

@@ -24,7 +24,8 @@ class InlineBroker:
     messages. A service that is already running on a real broker keeps using that broker.
 
     Attributes:
-        groups: The members of each group that a handler names in `senders`. The test fills it.
+        groups: Maps a group's name to its members. If a handler names a group in `senders`, the
+            test must add that group here.
 
     Raises:
         UsageError: On entering the block while it is open.
@@ -91,9 +92,9 @@ class InlineBroker:
     ) -> None:
         """Call these services' handlers from the test, until no message for them is due.
 
-        A handler's exception is raised after its rollback. A message that has failed or was
-        requeued is delivered again by the next call. If its handler has a `backoff`, a failed
-        message is due only after that pause.
+        If a handler raises, its transaction is rolled back, and this method raises the exception. A
+        message that has failed or was requeued is delivered again by the next call of this method.
+        If the handler has a `backoff`, a failed message is due only after that pause.
 
         Args:
             *services: The receivers.

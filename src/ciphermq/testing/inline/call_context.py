@@ -28,8 +28,8 @@ class CallContext:
 
     def __init__(self, database: InlineDatabase) -> None:
         self._context = Context()
-        # Copy CipherMQ's own context variables. They record whether the test has a transaction
-        # open, so that the handler doesn't wait for that transaction's lock.
+        # Copy CipherMQ's own context variables, which record whether the test has a transaction
+        # open. Without them, the handler would wait for that transaction's lock.
         for variable, value in copy_context().items():
             if variable.name.startswith("ciphermq_"):
                 self._context.run(variable.set, value)

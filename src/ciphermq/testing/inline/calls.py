@@ -44,8 +44,8 @@ class InlineCall(HandlerCaller):
         self._copy = copy
         self._entry = SendMark(CommitStatus.ROLLED_BACK)
         """Tracks whether the call's transaction has committed, as an Inbox entry does in
-        production. After an error, it shows whether the commit failed or only a hook that ran
-        afterwards.
+        production. If the call raises, this shows whether the transaction was rolled back, or
+        whether it committed and the error came from a commit hook.
         """
         sent = send.sent
         origin = DeliveryInfo(
@@ -68,7 +68,8 @@ class InlineCall(HandlerCaller):
                 with as_in_view(self._inline.orm()):
                     with self._inline.with_commit_hooks():
                         self._handle(self._decode(message), None, message)
-                    self._copy.outcome = "done"  # even if the clean-up fails
+                    # Set the outcome here, so that it holds even if `as_in_view` fails on exit.
+                    self._copy.outcome = "done"
                 return
             with self._inline.calling() as db:
                 self._handle(self._decode(message), db, message)
@@ -81,7 +82,9 @@ class InlineCall(HandlerCaller):
                 async with as_in_async_view(self._inline.orm()):
                     async with self._inline.with_commit_hooks_async():
                         await self._handle_async(self._decode(message), None, message)
-                    self._copy.outcome = "done"  # even if the clean-up fails
+                    # Set the outcome here, so that it holds even if `as_in_async_view` fails on
+                    # exit.
+                    self._copy.outcome = "done"
                 return
             async with self._inline.calling_async() as db:
                 await self._handle_async(self._decode(message), db, message)

@@ -111,7 +111,9 @@ class InlineDatabase:
         return bind if is_connection(bind) else None
 
     def differs_from(self, url: Any) -> bool:
-        """Return whether the service uses a SQLAlchemy engine for another database than `url`."""
+        """Return whether the service's SQLAlchemy engine leads to a different database from the one
+        in `url`. Return False if the service has no such engine, or uses the test's connection.
+        """
         source = self.orm()
         if not isinstance(source, AlchemySource) or self.test_connection() is not None:
             return False
@@ -124,9 +126,11 @@ class InlineDatabase:
         return sources.source_of(self.where) if sources.is_orm(self.where) else None
 
     def _borrow(self, connection: Any) -> BorrowedConnection:
-        """Wrap the connection of the test's transaction, so that it gives a handler the usual kind
-        of `db`. The service's sessions are bound to this connection, even if they were set up with
-        another engine.
+        """Wrap the connection on which the test has its transaction open, so that a handler gets
+        the same kind of `db` as in production.
+
+        If the service uses SQLAlchemy sessions, they are bound to this connection, even if they
+        were set up with another engine.
         """
         if failures.library(connection) != "sqlalchemy":
             is_async = isinstance(driver_of(connection), AsyncDriver)
@@ -231,8 +235,9 @@ class InlineDatabase:
                     yield db
                 borrowed.committed()
         elif isinstance(real, SqliteFileDatabase) and not at_start:
-            # `alone=True` is meant for `on_start` functions, and would let the handler commit by
-            # itself. So we open an ordinary transaction.
+            # The `else` branch uses `alone=True`, which is meant for `on_start` functions. On a
+            # plain SQLite file, that would let a handler call `commit` itself. So we open an
+            # ordinary transaction here.
             with real.transaction() as db, self._enclosing(db):
                 yield db
         else:
@@ -251,8 +256,10 @@ class InlineDatabase:
                     yield db
 
     def with_commit_hooks(self) -> AbstractContextManager[None]:
-        """Return a block for a function with `transaction=False`. Django's `on_commit` hooks run at
-        its end, if the test's transaction has held them back.
+        """Return a context manager to wrap a call of a handler with `transaction=False`.
+
+        A Django test's own transaction never commits, so the handler's `on_commit` hooks would
+        never run. The context manager runs them on exit.
         """
         if isinstance(source := self.orm(), DjangoSource):
             return _running_commit_hooks(source.connection())
@@ -321,12 +328,12 @@ def _savepoint(connection: Any) -> Iterator[None]:
 
 @contextmanager
 def _allowing_readers(connection: Any) -> Iterator[None]:
-    """Let a handler read in a second session, although an in-memory database has only one
-    connection.
+    """Let a handler open a second SQLAlchemy session for reading, although an in-memory database
+    has only one connection.
 
-    SQLAlchemy ends that second session with a rollback on the shared connection, and the service
-    refuses a rollback inside a handler. The pool would then close the connection, and the database
-    would be lost. So we skip that rollback.
+    When the second session ends, SQLAlchemy rolls back the connection that both sessions share. The
+    service refuses a rollback inside a handler, so the pool would close the connection, and the
+    database would be lost. To prevent that, we skip the rollback.
     """
     raw = sources.sqlite_connection(connection)
     roll_back = connection.dialect.do_rollback
@@ -338,7 +345,8 @@ def _allowing_readers(connection: Any) -> Iterator[None]:
     def restore(*_: object) -> None:
         connection.dialect.do_rollback = roll_back
 
-    # A rollback by the handler itself must still be noticed and refused.
+    # If the handler itself rolls back, put the real `do_rollback` back, so that the service still
+    # notices and refuses that rollback.
     import_module("sqlalchemy.event").listen(connection, "rollback", restore)
     connection.dialect.do_rollback = unless_shared
     try:

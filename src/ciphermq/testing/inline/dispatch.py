@@ -70,7 +70,9 @@ class InlineDispatcher:
         self._numbers = count()
         self._by_key: dict[Hashable, deque[_InlineDelivery]] = {}
         self._next: list[tuple[int, int, _InlineDelivery]] = []
-        """A heap of the first delivery of each ordering key, sorted by due time."""
+        """The deliveries that may be made next, as a heap by due time. It has at most one delivery
+        for each ordering key, the earliest one sent.
+        """
 
     async def deliver(
         self,
@@ -175,8 +177,9 @@ class InlineDispatcher:
         return [each for each in found.values() if not each.has_ended]
 
     def _schedule(self, delivery: _InlineDelivery) -> None:
-        # A delivery that has an outcome here was rejected. It is not delivered again, but it blocks
-        # the later messages with its ordering key.
+        # The only deliveries that get here with an outcome are rejected ones that were sent with
+        # `on_reject="hold"`. We don't schedule such a delivery, so it keeps blocking the later
+        # messages with its ordering key.
         if delivery.copy.outcome is None:
             heapq.heappush(self._next, (delivery.copy.due_ms, next(self._numbers), delivery))
 
@@ -216,7 +219,10 @@ class InlineDispatcher:
             raise AssertionError(f"{about} is nacked")
 
     def _count_failure(self, delivery: _InlineDelivery, delay: float | None = None) -> None:
-        """Count a failure, and apply the handler's `backoff` unless its nack has a `delay`."""
+        """Count a failed attempt, and postpone the message by the handler's `backoff`, if it has
+        one. If the handler has nacked the message with an explicit `delay`, the `backoff` doesn't
+        apply.
+        """
         copy, backoff = delivery.copy, delivery.handler.backoff
         copy.failures += 1
         if backoff is not None and delay is None and copy.outcome is None:

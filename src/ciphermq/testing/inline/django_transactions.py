@@ -1,7 +1,8 @@
 """Distinguishes the application's transactions from the one in which a Django test runs.
 
 A `TestCase` wraps each test in `atomic` blocks that it rolls back. Production has no such blocks,
-so they must neither make a send legal nor keep it from counting as committed.
+so we must ignore them in two ways. They don't count as the transaction that a send requires. And a
+send can count as committed although the test's blocks are still open.
 """
 
 from __future__ import annotations
@@ -55,11 +56,12 @@ def watch_own_block(db: Any) -> Callable[[], bool]:
 
 
 def would_autocommit(db: Any) -> bool:
-    """Return whether only the test's transaction is open, so that production would be in autocommit
-    mode here.
+    """Return whether the calling code would be in autocommit mode in production, because the only
+    open transaction is the test's.
 
-    We can be sure of that only inside a request, a handler, a commit hook or a management command.
-    Other code that a test calls directly may, in production, run in its caller's transaction.
+    We return True only inside a request, a handler, a commit hook or a management command. If the
+    test calls any other code directly, we can't tell: in production, its caller may have opened a
+    transaction.
     """
     if not (db.atomic_blocks and _belongs_to_test(db.atomic_blocks[-1])):
         return False

@@ -1,8 +1,9 @@
 """Tracks whether a send in PostgreSQL has committed, by the id of its innermost subtransaction.
 
-Any connection can ask for the status of that id. A marker row, as in SQLite, would not work here.
-Two open transactions can't both create its table, and only the sender's connection, which may be
-asynchronous, would see uncommitted rows.
+Any connection can ask for the status of that id. For SQLite we insert a marker row instead, but
+that would not work here, for two reasons. Two open transactions can't both create the table for
+such rows. And only the sender's connection, which may be asynchronous, would see an uncommitted
+row.
 """
 
 from __future__ import annotations
@@ -38,7 +39,9 @@ def subtransaction_id() -> Operation[int]:
         " WHERE oid = $1::bigint::oid",
         created,
     )
-    return int(outermost + (short - outermost) % 2**32)  # a row has only the low 32 bits
+    # A row's `xmin` has only the low 32 bits of the subtransaction's id. Work out the full id from
+    # the 64-bit id of the outermost transaction.
+    return int(outermost + (short - outermost) % 2**32)
 
 
 class PostgresMark(SendMark):
@@ -100,7 +103,9 @@ class PostgresMark(SendMark):
     async def _ask_asyncpg(self, query: str) -> str:
         connection = await import_module("asyncpg").connect(**self.address, statement_cache_size=0)
         try:
-            async with connection.transaction():  # a pooler must not change the session meanwhile
+            # The transaction keeps a pooler such as PgBouncer from switching us to another server
+            # session in the middle of the query.
+            async with connection.transaction():
                 return str(await connection.fetchval(query))
         finally:
             await connection.close()

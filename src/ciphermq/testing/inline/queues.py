@@ -51,10 +51,11 @@ class RecordedSend:
         self.is_in_test_transaction = False
         """Whether the message was sent inside the transaction that a test rolls back at its end."""
         self.is_block_open: Callable[[], bool] = lambda: False
-        """Returns whether the application's transaction block around the send is still open.
+        """Returns whether the application is still inside the transaction block, such as Django's
+        `atomic`, in which it has sent the message.
 
-        That block is only a savepoint in the test's transaction, but would be a real transaction in
-        production.
+        Inside a test's transaction, that block is only a savepoint. In production, its end would
+        commit the message.
         """
 
     def queue_of(self, receiver: str) -> str:
@@ -91,8 +92,9 @@ class RecordedSend:
     def is_committed(self) -> bool:
         """Whether the send counts as committed.
 
-        A test's own transaction never commits. So a send inside it counts as soon as the
-        application's block around the send has ended.
+        A test's own transaction never commits. So a send inside that transaction counts as
+        committed once the application has left its own transaction block, such as Django's
+        `atomic`.
         """
         if self.mark.status is CommitStatus.OPEN:
             return self.is_in_test_transaction and not self.is_block_open()
@@ -109,8 +111,8 @@ class InlineQueues:
         """How far the test has advanced the broker's clock."""
 
     def now_ms(self) -> int:
-        """Return the broker's time: the current time, even if a test has frozen or shifted it, plus
-        `offset_ms`.
+        """Return the time on the test broker's clock: CipherMQ's current time, plus the `offset_ms`
+        by which the test has advanced the broker.
         """
         return clock.now_ms() + self.offset_ms
 

@@ -95,7 +95,8 @@ def bound_connection(db: Any) -> Any:
 def is_on(db: Any, test_connection: object) -> bool:
     """Return whether `db` uses the connection of the test's transaction.
 
-    `db` must not be a session that the test has bound to a connection.
+    This function doesn't recognise a session that the test has bound to a connection, so the caller
+    must check `bound_connection` first.
     """
     if test_connection is None:
         return False

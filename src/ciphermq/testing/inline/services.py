@@ -110,7 +110,9 @@ class InlineServices:
 
 
 class InlineService:
-    """Sends and runs in place of one `Service` while an `InlineBroker` is open. See `StandIn`."""
+    """Does the work of one `Service` while an `InlineBroker` is open: it records the service's
+    sends, and calls its functions. This class implements `StandIn`.
+    """
 
     def __init__(self, service: Service, queues: InlineQueues, used: InlineDatabase | None) -> None:
         self.name = service.name
@@ -122,7 +124,9 @@ class InlineService:
         self._started_on: object = None
         """The database in which the `on_start` functions have run."""
         self._sent_at: object = None
-        """The URL of SQLAlchemy's engine on which the service has last sent."""
+        """The URL of the SQLAlchemy engine that the service's latest send through SQLAlchemy has
+        used, or None.
+        """
         service._hint.note_run()
 
     @property
@@ -241,8 +245,8 @@ class InlineService:
                     await function(db)
 
         self._service._check_functions(database.real())
-        # Set this first. An `on_start` function may call `transaction`, which would start the
-        # service again.
+        # Mark the service as started before we call the `on_start` functions. They may call
+        # `transaction`, which would otherwise start the service again.
         self._started_on = database.real()
         try:
             for it in self._service._on_start:
@@ -260,10 +264,11 @@ class InlineService:
         blocks: bool,
         has_transaction: bool = True,
     ) -> None:
-        """Call `plain` or `asynchronous`, depending on whether `function` is async.
+        """Run a handler or an `on_start` function, given as `function`.
 
-        `blocks` is true if the test has called a non-async method of the broker. This coroutine
-        then never suspends, so it can run without an event loop.
+        `plain` and `asynchronous` are two wrappers that call `function`, and we use the one that
+        suits it. `blocks` is true if the test has called a non-async method of the broker. This
+        coroutine then never suspends, so it can run without an event loop.
         """
         check = self.database.real().check_function if has_transaction else _allow_any_function
         if not handlers.starts_async(function, check):
@@ -277,7 +282,8 @@ class InlineService:
             with handlers.naming(function):
                 check(is_async=True)
         asynchronous = partial(CallContext(self.database).run_async, asynchronous)
-        # The application's pooled connections work only in the event loop of its lifespan.
+        # If `Service.lifespan` is open in another event loop, run the function in that loop. The
+        # application's pooled connections work only there.
         lifespan = _lifespans.get(self._service)
         running = _running_loop()
         if lifespan and lifespan.loop is not running and lifespan.loop.is_running():
@@ -319,7 +325,9 @@ class _AfterStart(ServiceTransaction):
 
 
 def _allow_any_function(*, is_async: bool) -> None:
-    """Stand in for `check_function`: a function without a `db` may be plain or async."""
+    """Accept both plain and async functions. This replaces the database's `check_function` for a
+    handler with `transaction=False`, which gets no `db`.
+    """
 
 
 def _running_loop() -> asyncio.AbstractEventLoop | None:

@@ -33,12 +33,14 @@ def require_commit(db: Any, send: RecordedSend) -> None:
 
 
 def _commits_otherwise(session: object) -> bool:
-    """Return whether a service commits the session, or the test has replaced its `commit`."""
+    """Return whether something other than the session's ordinary `commit` commits its work. That is
+    so if a service has made the session, or if the test has replaced its `commit`.
+    """
     replaced = getattr(session, "__dict__", {})
     if "get_bind" in replaced:
         return True
-    # After a service's transaction, the original `commit` remains as an instance attribute. That
-    # doesn't count as replaced.
+    # A service replaces `commit` during its transaction, and afterwards assigns the original method
+    # to the instance. That attribute must not count as a replacement by the test.
     own_commit = getattr(type(session), "commit", None)
     return "commit" in replaced and getattr(replaced["commit"], "__func__", None) is not own_commit
 
@@ -56,8 +58,9 @@ def _committed(session: Any) -> None:
 
 
 def _ended(session: Any, transaction: Any) -> None:
-    # If a service commits the session, `after_commit` fires only after this event. So the end of
-    # such a session's transaction is not taken for a rollback.
+    # If the outermost transaction ends and `after_commit` has not taken its sends, they were rolled
+    # back. That doesn't hold for a session that a service commits, because its `after_commit`
+    # listeners run only after this event.
     if transaction.parent is None and not _commits_otherwise(session):
         for send in _take(session):
             send.mark.status = CommitStatus.ROLLED_BACK

@@ -53,8 +53,9 @@ class MarkTable:
         """
         _open_tables.remove(self)
         for mark in self._newest.values():
-            # Only the sender's connection can reach a database in memory, or a table that it has
-            # not committed. That connection may be closed, or belong to another thread.
+            # If the database is in memory, or the table's creation is not committed yet, only the
+            # sender's connection can drop the table. We ignore errors, because that connection may
+            # be closed, or belong to another thread.
             with suppress(sqlite3.Error):
                 if not mark.file or mark.read_row() is CommitStatus.OPEN:
                     _rows(mark.connection, f"DROP TABLE IF EXISTS {self.name}")
@@ -68,7 +69,9 @@ last table.
 """
 
 _left_in_files: Final[set[tuple[str, str]]] = set()
-"""The file and the name of each table that a stopped broker could not drop yet."""
+"""The marker tables that are still to be dropped, as (database file, table name). A table stays
+here if its file was locked when its `InlineBroker` stopped.
+"""
 
 
 def _drop_from_files() -> None:
@@ -78,7 +81,9 @@ def _drop_from_files() -> None:
                 connection.execute(f"DROP TABLE IF EXISTS {table}")
         except sqlite3.Error as error:
             if getattr(error, "sqlite_errorname", "").startswith("SQLITE_BUSY"):
-                continue  # a fixture that outlasts the broker has a transaction open
+                # The file is locked, for example by a fixture's transaction that outlasts the
+                # broker. Keep the entry, and try again later.
+                continue
         _left_in_files.discard((file, table))
 
 
@@ -135,7 +140,7 @@ class SqliteMark(SendMark):
         return [each.read_row() for each in marks]
 
     def read_row(self) -> CommitStatus:
-        """Look for the row, and return the status of the transaction that inserted it.
+        """Look for this send's marker row, and return the status of the send's transaction.
 
         The sender's connection is asked first, because no other connection sees an uncommitted row
         or a database in memory.
