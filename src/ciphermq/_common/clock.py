@@ -19,7 +19,9 @@ source = time
 """
 
 _STEADY: Final = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
-"""The clock that also counts while the machine sleeps, where the system has one."""
+"""The id of a clock that never jumps. If the system has CLOCK_BOOTTIME, that is used, because it
+also counts while the machine sleeps.
+"""
 
 
 def now_ms() -> int:

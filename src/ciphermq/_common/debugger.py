@@ -28,7 +28,7 @@ _INTERVAL: Final = 0.25
 """Seconds between two inspections of the threads' stacks."""
 
 _STOPPING_FUNCTIONS: Final = {
-    # The base of pdb, ipdb, PuDB and most other debuggers for a terminal.
+    # pdb, ipdb, PuDB and most other terminal debuggers are built on this module.
     "bdb": ("user_line", "user_call", "user_return", "user_exception", "user_opcode"),
     # The debugger of VS Code and PyCharm.
     "_pydevd_bundle": ("do_wait_suspend",),
@@ -39,7 +39,8 @@ _STOPPING_FUNCTIONS: Final = {
 class UnstoppedThread(threading.Thread):
     """A thread that goes on while a debugger has stopped the others."""
 
-    # pydevd stops all threads at a breakpoint, apart from those with these attributes.
+    # pydevd, the debugger of VS Code and PyCharm, stops all threads at a breakpoint, except those
+    # with these attributes.
     pydev_do_not_trace = True
     is_pydev_daemon_thread = True
 
@@ -80,8 +81,8 @@ def watching() -> Iterator[None]:
         _watches.remove(watch)
         watch.ended.set()
         watch.join()
-        # pdb's line editor turns the terminal's echo off. After a Ctrl-C at its prompt, the process
-        # exits before pdb's thread can turn the echo on again.
+        # Restore the terminal's settings. pdb's line editor turns the echo off, and after a Ctrl-C
+        # at pdb's prompt, the process exits before pdb's thread can turn it on again.
         if terminal is not None and _has_stopped_a_thread():
             with suppress(termios.error):
                 termios.tcsetattr(0, termios.TCSANOW, terminal)
@@ -122,12 +123,13 @@ def _has_stopped_a_thread() -> bool:
 def _is_stepped(frame: FrameType) -> bool:
     """Return whether a developer is stepping through `frame` in pdb, as with `next`."""
     tracer = getattr(frame.f_trace, "__self__", None)
-    # pdb's `stoplineno` is -1 after `continue`. Tracers that are not debuggers lack the attribute.
+    # pdb's `stoplineno` is -1 after `continue`, and has another value while the developer steps.
+    # Tracers that are not debuggers, such as coverage tools, lack the attribute.
     return getattr(tracer, "stoplineno", -1) != -1 and not getattr(tracer, "quitting", False)
 
 
 def _is_in_debugger(frame: FrameType) -> bool:
-    """Return whether `frame` belongs to a debugger, and not to a function of the same name."""
+    """Return whether `frame`, whose function is named like a debugger's, really is a debugger's."""
     caller = frame.f_back
     module = "" if caller is None else str(caller.f_globals.get("__name__"))
     return module == "bdb" or "pydevd" in module or "pydevd" in frame.f_code.co_filename
@@ -139,8 +141,11 @@ def _collector_paused() -> Iterator[None]:
 
     Python 3.11 can start a collection while it creates the object for a frame. A finaliser may then
     release the GIL, so that the frame's thread returns from that frame, and the interpreter
-    crashes. Later versions never collect at that point. Each service has its own watching thread,
-    and the lock keeps one of them from enabling the collector while another still needs it off.
+    crashes. Later versions never collect at that point.
+
+    Several threads can be in this block, because each service has its own thread that watches for
+    debuggers. The lock keeps one of them from enabling the collector while another still needs it
+    off.
     """
     with _pausing:
         pauses = sys.version_info < (3, 12) and gc.isenabled()

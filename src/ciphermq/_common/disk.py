@@ -77,9 +77,9 @@ def write_file(
     """Write `data` so that a crash leaves the old file or the new one, never a part.
 
     Unless `replace` is true, an existing file raises `FileExistsError`, even one that appears
-    during the write. The file has its `mode` from the start. A file that root creates in a
-    service's directory is given to the directory's owner (see `ownership`), unless `hand_over` is
-    false.
+    during the write. The file has the permissions `mode` before any data is written to it. A file
+    that root creates in the directory of an identity, a CA or a broker is given to the directory's
+    owner (see `ownership`), unless `hand_over` is false.
     """
     temporary = _temporary_name(path)
     synced = _incomplete.isdisjoint(path.parents)
@@ -122,10 +122,11 @@ def remove_temporaries(directory: Path, pattern: str) -> None:
 def writing(
     path: Path, failure: type[IdentityNotWritten | StoreNotWritten] = IdentityNotWritten
 ) -> Iterator[None]:
-    """Turn an `OSError` in the block, such as that of a full disk, into a `failure` about `path`.
+    """Turn an `OSError` in the block into an error of the class `failure` that names `path`.
 
-    Each `failure` class derives from both `CipherMQError` and `OSError`, because our own retries
-    and clean-ups catch `CipherMQError`, and programs written for earlier releases catch `OSError`.
+    A typical cause is a full disk. Each `failure` class derives from both `CipherMQError` and
+    `OSError`, because our own retries and clean-ups catch `CipherMQError`, and programs written for
+    earlier releases catch `OSError`.
     """
     try:
         yield
@@ -158,9 +159,9 @@ def new_directory(path: Path) -> Iterator[Path]:
     synced = _incomplete.isdisjoint(path.parents)
     _incomplete.add(temporary)
     try:
-        # The lock keeps `remove_abandoned` from deleting the temporary directory. If the file
-        # system has no locks, the directory is safe too, because `remove_abandoned` deletes only
-        # directories that it has locked itself.
+        # Lock the temporary directory, so that `remove_abandoned` doesn't delete it. If the file
+        # system has no locks, the directory is safe anyway, because `remove_abandoned` deletes a
+        # directory only after locking it.
         with suppress(OSError):
             fcntl.flock(descriptor, fcntl.LOCK_EX)
         yield temporary
@@ -188,8 +189,9 @@ def remove_abandoned(parent: Path, target: str | None = None) -> None:
     """Delete the unfinished directories in `parent` that no process is filling any more.
 
     A process that is killed in `new_directory` leaves such a directory, which may hold private
-    keys. The name normally contains `_INCOMPLETE`. Earlier releases left that out, so their
-    directories are deleted only if they were meant to be renamed to `target`.
+    keys. Such a directory is recognised by `_INCOMPLETE` in its name. Earlier releases didn't put
+    that marker into the name, so a directory without it is deleted only if it was going to be
+    renamed to `target`.
     """
     with suppress(OSError):
         for each in filter(is_incomplete, list(parent.iterdir())):
@@ -203,7 +205,8 @@ def _remove_unless_locked(directory: Path) -> None:
     descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW)
     try:
         fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        # An empty directory may be brand new, and its creator about to lock it. So it is kept.
+        # Keep an empty directory, because another process may have only just created it, and be
+        # about to lock it.
         if os.fstat(descriptor).st_uid == os.geteuid() and any(directory.iterdir()):
             shutil.rmtree(directory)
     finally:
@@ -257,8 +260,8 @@ def read_private(path: Path, *, limit: int) -> bytes:
         with path.open("rb") as file:
             status = os.fstat(file.fileno())
             if status.st_mode & _FORBIDDEN:
-                # A file that is mounted into a container can't be changed from inside, so chmod is
-                # only suggested if the directory is writable.
+                # Suggest chmod only if the directory is writable. Otherwise the file is probably
+                # mounted into a container, and its mode can't be changed from inside.
                 writable = os.access(path.parent, os.W_OK)
                 how = f"with: chmod 600 {path}" if writable else _MOUNTED_MODE
                 raise IdentityError(

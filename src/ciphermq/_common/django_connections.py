@@ -25,8 +25,8 @@ def is_used() -> bool:
 @contextmanager
 def as_in_request() -> Iterator[None]:
     """Close this thread's unusable and obsolete connections, before and after the block."""
-    # A transaction that is already open belongs to the code that runs the service, such as a
-    # TestCase. Its connection is left alone.
+    # If a connection already has an open transaction, that belongs to the code that runs the
+    # service, such as a Django TestCase. So leave such a connection alone.
     callers = [each for each in of_this_thread() if _has_transaction(each)]
     _each_except(callers, _close_if_old)
     try:

@@ -153,9 +153,9 @@ class _SwitchTracer:
         if newer is self:
             greenlet.settrace(self._previous)
             return
-        # Each tracer refers to the one that was installed before it, so they form a linked list.
-        # Other event loops have installed newer tracers while this loop was blocked. So remove this
-        # tracer from the middle of the list.
+        # This tracer is not the newest one, because other event loops have installed theirs while
+        # this loop was blocked. Each tracer refers to the one before it, so they form a linked
+        # list. Remove this tracer from the middle of that list.
         while isinstance(newer, _SwitchTracer):
             if newer._previous is self:
                 newer._previous = self._previous

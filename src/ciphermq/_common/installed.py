@@ -23,7 +23,7 @@ _PACKAGES: Final = {
     "pydantic_settings": "pydantic-settings",
     "zmq": "pyzmq",
 }
-"""The package to install for each module whose name differs from its package's."""
+"""Maps a module's name to the name of the package to install for it, where the two differ."""
 
 
 @contextmanager

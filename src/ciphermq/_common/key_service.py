@@ -62,8 +62,8 @@ def fetch_secret(command: str, setting: str) -> str:
     Raises `KeyServiceFailed`, whose message refers to the command by the name `setting`.
     """
     try:
-        # The command gets its own session. So it can't wait at a prompt on the terminal, and a
-        # whole pipeline can be killed as one process group.
+        # Run the command in a new process session. It then has no terminal on which to wait at a
+        # prompt, and all processes of a pipeline can be killed as one group.
         process = subprocess.Popen(  # noqa: S603 - the operator's own command
             ["/bin/sh", "-c", command.strip()],
             stdin=subprocess.DEVNULL,
@@ -94,8 +94,8 @@ def fetch_secret(command: str, setting: str) -> str:
     if len(textfile.decode(output).strip().split("\n")) > 1:
         from ciphermq._common.telemetry import get_logger
 
-        # If the command prints a notice before the secret, the notice is taken for the secret. It
-        # could then become a new passphrase that anybody can guess.
+        # Warn, because the first line is taken as the secret. If that line is some notice from the
+        # command, it could become a new passphrase that anybody can guess.
         get_logger("key_service").warning(
             "the command has printed several lines, and the first is taken as the secret: make it "
             "print the secret alone",
@@ -152,8 +152,9 @@ def _killed_if_we_die(group: int, setting: str) -> Iterator[None]:
         try:
             yield
         finally:
-            # Kill the guarding shell before its pipe closes. Otherwise that shell would kill the
-            # command's process group, including any background agent that the command has started.
+            # `guard` is the shell that kills the command's process group when our pipe to it
+            # closes. So kill that shell before closing the pipe. Otherwise it would also kill any
+            # background agent that the command has started.
             guard.kill()
 
 

@@ -40,10 +40,10 @@ MAX_CLIENT_ID: Final = 64
 """Length of a client id. X.520 allows no more characters in a certificate's CN."""
 
 MAX_HEADER_P: Final = 4 * KIB
-"""Size of a batch's unencrypted header, which names the receivers.
+"""Maximum size of a batch's unencrypted header, which names the receivers.
 
-It always fits 32 client ids, or 23 group names of the greatest length. Released programs enforce
-this limit.
+The header always has room for 32 client ids, or for 23 group names of the greatest length. The
+limit can't simply be raised, because earlier releases refuse a larger header.
 """
 
 MAX_PROPERTIES: Final = 16 * KIB
@@ -51,7 +51,9 @@ MAX_PROPERTIES: Final = 16 * KIB
 
 MAX_PLAINTEXT: Final = COMMON_PLAINTEXT + MAX_PROPERTIES + KIB
 """Maximum size of a batch's plaintext, chosen so that a message of 1 MiB fits with all its headers.
-Peers that don't announce this limit accept only `COMMON_PLAINTEXT`."""
+A peer that doesn't announce support for this size, such as one of an earlier release, accepts only
+batches of up to `COMMON_PLAINTEXT`.
+"""
 
 MAX_SEALED: Final = MAX_PLAINTEXT + 16 + MAX_HEADER_P + MAX_RECEIVERS * 1200 + MAX_CHAIN + 1024
 """Size of a whole sealed batch, in a PUBLISH frame or a journal record."""
@@ -70,7 +72,8 @@ a signature."""
 
 GROUP_RECORD_DAYS: Final = 30
 """Days for which a group's record (its signed key and list of members) is valid, unless its owner
-chooses otherwise. A hostile broker can hide the removal of a member for this long.
+chooses otherwise. By serving an outdated record, a hostile broker can hide the removal of a member
+for this long.
 """
 
 MAX_GROUPS: Final = 256
@@ -78,8 +81,8 @@ MAX_GROUPS: Final = 256
 at most."""
 
 MAX_GROUP_RECORD: Final = 384 * KIB
-"""Size of a group's record, which holds its keys and members. 256 members take 320 kB, the group's
-former keys 34 kB, the certificates 20 kB, and the rest 6 kB.
+"""Maximum size of a group's record, which holds the group's keys and members. With 256 members, the
+members take 320 kB, the group's former keys 34 kB, the certificates 20 kB, and the rest 6 kB.
 """
 
 MAX_GROUP_FILE: Final = 2 * MAX_GROUP_RECORD
@@ -89,16 +92,18 @@ MAX_KEY_FILE: Final = 64 * KIB
 """Size of a private key's file on a client's machine. A real one has a few hundred bytes."""
 
 MAX_TRUST_FILE: Final = 16 * MIB
-"""Size of the file in which an identity records what it has learnt about other clients. At about
-150 bytes each, this fits 100,000 clients."""
+"""Maximum size of the file in which an identity remembers the keys that it has seen other clients
+use. At about 150 bytes for each client, this is enough for 100,000 clients.
+"""
 
 CA_LIFETIME: Final = 10 * 365 * DAY
 """How long a CA is valid. The time is long because replacing a CA means a change at every client,
 and because its key signs little and stays offline."""
 
 CERTIFICATE_LIFETIME: Final = 365 * DAY
-"""How long a certificate is valid: long enough to renew it by hand, and short enough that nobody
-forgets how."""
+"""How long a certificate is valid. A year is long enough that renewing by hand is no burden, and
+short enough that operators don't forget how to do it.
+"""
 
 MAX_CRL: Final = 4 * MIB
 """Size of a CRL (revocation list): enough for about 100,000 revoked certificates."""
@@ -153,7 +158,9 @@ MAX_CONNECTIONS: Final = 10_000
 """Connections to one broker. Each takes a descriptor and TLS buffers."""
 
 MAX_CONNECTIONS_PER_CLIENT: Final = 256
-"""Connections of one client, so that it can't use up the descriptors that the others need."""
+"""The most connections that one client may have to a broker, so that a single client can't use up
+the broker's file descriptors.
+"""
 
 MAX_UNACKED_BATCHES: Final = 65_536
 """Unacked batches on one connection, however many messages the client asks for. Without this limit,
@@ -211,7 +218,9 @@ MAX_REQUEUE_DELAY: Final = 1 * DAY
 """The longest delay that a receiver can choose when it requeues a message."""
 
 MAX_DELAY: Final = 365 * DAY
-"""The longest delay that a sender can choose for a message: a certificate's lifetime."""
+"""The longest delay that a sender can choose for a message. It equals the lifetime of a
+certificate.
+"""
 
 DEFAULT_PREFETCH: Final = 4096
 """Default number of unacked messages that a consumer may hold: a few full batches."""
@@ -223,30 +232,41 @@ It fits the protocol's integers even after further credit is added.
 """
 
 MAX_PUBLISH_WINDOW: Final = 64
-"""Unconfirmed batches of one connection: 64 MiB at most."""
+"""The most batches that one connection may have published without having received their confirms. A
+batch has up to about 1 MiB, so these take about 64 MiB at most.
+"""
 
 MAX_QUEUE_MESSAGES: Final = 100_000_000
 """Messages in a queue that has no limit of its own. Most disks fill up first."""
 
 MAX_QUEUE_BYTES: Final = 1 << 44
-"""Bytes in a queue that has no limit of its own: 16 TiB, so that the largest payload fits."""
+"""The most bytes in a queue that has no limit of its own. This is 16 TiB, so that even the largest
+allowed payload fits.
+"""
 
 MAX_QUEUES: Final = 100_000
-"""Queues in one broker. Every file of the journal contains a snapshot that lists all queues."""
+"""The most queues in one broker. A limit is needed because every file of the journal contains a
+snapshot that lists all queues.
+"""
 
 MAX_EXCHANGES: Final = 10_000
-"""Exchanges in one broker. Each exchange is written to every snapshot of the journal."""
+"""The most exchanges in one broker. A limit is needed because every file of the journal contains a
+snapshot that lists all exchanges.
+"""
 
 MAX_BINDINGS: Final = 200_000
-"""Bindings in one broker: two for each queue. Each binding is written to every snapshot of the
-journal."""
+"""The most bindings in one broker, which is twice the limit on queues. A limit is needed because
+every file of the journal contains a snapshot that lists all bindings.
+"""
 
 MAX_QUEUE_TRIES: Final = 1_000_000
-"""The most delivery attempts that a queue can allow. With back-off they take two years."""
+"""The most delivery attempts that a queue can allow for a message. With the back-off between them,
+this many attempts take two years.
+"""
 
 MAX_PEEK: Final = 100
-"""Batches in the answer to one PEEK request, which shows waiting messages without consuming them.
-Each batch is read from disk.
+"""The most batches in the answer to one PEEK request, which shows waiting messages without
+consuming them. The number is small because the broker has to read each batch from disk.
 """
 
 REPLY_QUEUE_UNUSED: Final = 600
@@ -256,12 +276,14 @@ connection has reconnected by then."""
 # --- large payloads ---------------------------------------------------------------------------
 
 MAX_PAYLOAD: Final = 1 << 40
-"""Size of a large payload: 1 TiB, unless the broker's settings allow less. The index of such a
-payload takes 1 GB of the broker's memory."""
+"""Maximum size of a large payload: 1 TiB, unless the broker's settings allow less. For a payload of
+this size, the broker needs 1 GB of memory to index its chunks.
+"""
 
 PAYLOAD_IN_MEMORY: Final = 64 * MIB
-"""Default of a receiver's `max_payload`: the largest payload that it receives into memory, which
-every machine can spare. Larger payloads go to files."""
+"""The default of a receiver's `max_payload`, the size of the largest payload that it receives into
+memory. Any machine can spare this much memory. Larger payloads go to files.
+"""
 
 PAYLOAD_IDLE: Final = 7 * DAY
 """How long the broker retains an unfinished payload after its sender has stopped sending: a machine
@@ -280,25 +302,29 @@ JOURNAL_RESERVE: Final = 128 * MIB
 full."""
 
 MAX_GROUP: Final = 8 * MIB
-"""Payload bytes that the journal writes with one sync (a group commit). A fast disk writes this
-much in about 10 ms, and the senders wait that long for their confirms.
+"""The most payload bytes that the journal writes with one sync (a group commit). A fast disk writes
+this much in about 10 ms, and the senders wait that long for their confirms.
 """
 
 RECENT_PAYLOAD_CACHE: Final = 32 * MIB
-"""Cache of payloads that were just written, for consumers that wait for them. Older ones are read
-from disk."""
+"""Size of the broker's cache of payloads that it has just written to the journal. Consumers that
+keep up are served from this cache. Older payloads are read from disk.
+"""
 
 # --- the catalog and the logs -----------------------------------------------------------------
 
 MAX_PENDING_METADATA: Final = 65_536
-"""Batches whose metadata waits in memory to be written to the catalog. They take about 30 MB, and a
-fast broker reaches this number if its disk stalls for a minute.
+"""The most batches whose metadata may wait in memory to be written to the broker's database (the
+catalog). That metadata takes about 30 MB. A fast broker reaches the limit if its disk stalls for a
+minute.
 
 The metadata of further batches is lost and counted; the batches themselves are safe.
 """
 
 METADATA_FLUSH: Final = 0.25
-"""How long metadata is collected before it is written, so that many batches share one write."""
+"""How long the broker collects the metadata of batches before it writes them to its database, so
+that many batches share one write.
+"""
 
 METADATA_PRUNE: Final = 600.0
 """How often the broker deletes old metadata."""
@@ -318,8 +344,9 @@ HTTP_HISTORY: Final = 360
 """Samples in each line of the charts on the operators' page."""
 
 HTTP_ROWS: Final = 200
-"""Rows in one page of a table on the operators' page: more than anybody reads. Other rows can be
-searched for by name."""
+"""Rows in one page of a table in the operators' web interface. That is more than anybody reads, and
+a row on another page can be found by searching for its name.
+"""
 
 HTTP_LINK_LIFETIME: Final = 300.0
 """How long a login link from `ciphermq page` is valid: long enough to type it on another machine.
@@ -365,22 +392,22 @@ KEY_CACHE_LIFETIME: Final = 300.0
 """How long a client uses a verified key record before it asks the broker again."""
 
 SEND_WINDOW: Final = 16
-"""Unconfirmed batches that a client may have, unless its broker allows fewer. This is enough to
-keep sending during a few of the broker's disk syncs, and few enough that a killed sender has little
-to resend.
+"""How many batches a client may have sent without having received their confirms, unless its broker
+allows fewer. This is enough to keep sending during a few of the broker's disk syncs, and few enough
+that a killed sender has little to resend.
 """
 
 SEND_BATCH: Final = COMMON_PLAINTEXT - MAX_PROPERTIES
-"""Bytes that a sender puts into one batch while more messages are waiting.
+"""The size up to which a sender fills a batch, if enough messages are waiting.
 
-This is the largest size that leaves space for a CRL that travels with the batch. Each batch costs
-keys, signatures and a sync, so batches of half the size would cost sender, broker and receiver a
-fifth more.
+This is the largest size that leaves space for a CRL that travels with the batch. Large batches are
+cheaper, because each batch needs its own key, signature and disk sync. With batches of half this
+size, the sender, the broker and the receiver would do a fifth more work.
 """
 
 PREFETCH_BYTES: Final = 32 * MIB
-"""Sealed bytes that a receiver prefetches into memory. To stay near this size, the receiver asks
-the broker for fewer messages when the latest messages were large.
+"""How many bytes of sealed batches a receiver prefetches into memory. To stay near this size, the
+receiver asks the broker for fewer messages when the latest messages were large.
 """
 
 ACK_INTERVAL: Final = 1.0

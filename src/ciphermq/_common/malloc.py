@@ -18,10 +18,10 @@ system.
 def keep_freed_memory() -> None:
     """Make glibc keep freed memory for the next batch instead of returning it to the system.
 
-    glibc returns the free end of its heap to the system when that end is twice as large as the
-    largest block ever freed (mallopt(3), M_MMAP_THRESHOLD). With batches of some 100 KiB, this
-    happens for nearly every batch. The system then clears and maps the pages again, which takes as
-    long as encrypting the batch. Freeing one large, untouched block raises that threshold. With
-    other C libraries it does no harm.
+    glibc returns the free memory at the top of its heap to the system once it is twice as large as
+    the largest block ever freed (mallopt(3), M_MMAP_THRESHOLD). With batches of some 100 KiB, this
+    happens for nearly every batch. The system must then clear and map the pages again, which takes
+    as long as encrypting the batch. So this function allocates and frees one large block, which
+    raises that threshold. With other C libraries, that does no harm.
     """
     bytes(KEPT_MEMORY)

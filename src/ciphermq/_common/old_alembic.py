@@ -1,4 +1,7 @@
-"""Warns if Alembic is too old to load our plug-in, which keeps it from dropping our tables."""
+"""Warns if the application's Alembic is too old to load CipherMQ's plug-in.
+
+Without that plug-in, the migrations that Alembic generates would drop CipherMQ's tables.
+"""
 
 from __future__ import annotations
 

@@ -32,7 +32,9 @@ def matches_topic(pattern: str, routing_key: str) -> bool:
     words = routing_key.split(".") if routing_key else []
     end = len(words)
     reached = {0}
-    """Each number of the key's leading words that the pattern can have matched so far."""
+    """The positions in `words` at which the rest of the pattern may continue to match. There can be
+    several, because ``#`` matches any number of words.
+    """
     for part in pattern.split(".") if pattern else []:
         if part == "#":
             reached = set(range(min(reached), end + 1))
@@ -48,14 +50,15 @@ def topics_overlap(first: str, second: str) -> bool:
     ours = first.split(".") if first else []
     theirs = second.split(".") if second else []
     reached = {(0, 0)}
-    """The pairs (i, j) for which some prefix of a key matches both the first i parts of `first` and
-    the first j parts of `second`."""
+    """The pairs of positions (i, j) up to which the two patterns can match the same words: the
+    first i parts of `first`, and the first j parts of `second`.
+    """
     for i, our in enumerate([*ours, None]):
         for j, their in enumerate([*theirs, None]):
             if (i, j) not in reached:
                 continue
-            # A "#" may match zero more words, so step past it. Or it may match the words of the
-            # other pattern's next part, so step past that part.
+            # One of the patterns is at a "#". If the "#" matches no more words, its own pattern
+            # advances. If it matches the other pattern's next part, the other pattern advances.
             if "#" in (our, their):
                 reached |= {(i + 1, j), (i, j + 1)}
             elif our == their or "*" in (our, their):

@@ -277,8 +277,8 @@ def _calendar_time(typed: str, now: datetime) -> datetime:
         raise UsageError(f"{typed!r} {_why_no_date(typed)}")
     clock = _CLOCK.match(typed, day.end())
     rest = typed[(clock or day).end() :]
-    # ISO 8601 reads 08.30 as 8.3 hours, and 08-15 as 08:00 with an offset. People usually mean
-    # minutes, so both forms are refused.
+    # Refuse a time of day such as 08-15. People usually mean 08:15, but ISO 8601 reads it as 08:00
+    # with a UTC offset. Likewise, 08.30 is not accepted, because ISO 8601 reads it as 8.3 hours.
     if clock and clock["clock"] and clock["clock"].isdigit() and re.fullmatch(r"-\d\d?", rest):
         raise UsageError(
             f"{typed!r} is ambiguous: write hours and minutes with a colon, like 08:30"
@@ -351,7 +351,7 @@ def _zone(name: str, typed: str) -> tzinfo | None:
 
 
 def _in_zone(wall: datetime, typed: str, *, exact: bool) -> datetime:
-    """Return the moment at which the local clocks show `wall`, with a fixed UTC offset.
+    """Convert the wall-clock time `wall` to a time with a fixed UTC offset.
 
     With `exact`, a time that daylight saving skips or repeats is refused. Without `exact`, `wall`
     means the start of a day, which exists even where the clocks skip midnight.
@@ -369,7 +369,8 @@ def _in_zone(wall: datetime, typed: str, *, exact: bool) -> datetime:
 
 
 def _with_offset(timestamp: float, wall: datetime) -> datetime:
-    # Whole seconds, because a float loses microseconds in distant years.
+    # Convert only the whole seconds, and add the microseconds back afterwards. A float timestamp
+    # would lose them for dates in distant years.
     seconds = round(timestamp - wall.microsecond / 1e6)
     found = datetime.fromtimestamp(seconds, UTC).astimezone(wall.tzinfo)
     offset = found.utcoffset() or timedelta()

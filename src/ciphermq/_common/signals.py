@@ -11,8 +11,10 @@ from contextlib import contextmanager, suppress
 from typing import Any, Final
 
 SAME_REQUEST: Final = 0.1
-"""Signals that arrive within this many seconds count as one request. The ``timeout`` command sends
-a process two signals, and uvloop reports a signal twice if it comes right after another."""
+"""Signals that arrive within this many seconds of each other count as one request to stop. The
+``timeout`` command sends a process two signals, and uvloop reports a signal twice if it comes right
+after another.
+"""
 
 _Handler = Callable[..., object]
 

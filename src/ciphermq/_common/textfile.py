@@ -149,8 +149,10 @@ def toml_slip(text: str, error: Exception) -> str:
 
 
 def with_home(path: Path) -> Path:
-    """Expand ``~`` in a path from an option or the environment, where a shell may not have done it.
-    A path that exists as it is written is returned unchanged."""
+    """Expand ``~`` in a path from an option or an environment variable.
+
+    A shell doesn't always do that. A path that exists as it is written is returned unchanged.
+    """
     return path if path.exists() else _expanded(str(path))
 
 
@@ -158,8 +160,8 @@ def written_path(text: str, base: Path) -> Path:
     """Resolve a path from a configuration file, relative to the directory `base`.
 
     ``~`` is the home directory, and ``$NAME`` is replaced by that environment variable if it is
-    set. But if the path exists with a literal ``$NAME`` in it, it is used as it is: a broker may
-    already have stored messages there.
+    set. But if a file or directory exists with the literal ``$NAME`` in its path, nothing is
+    replaced, because a broker may already have stored messages there.
     """
     exact = base / _expanded(text)
     if "$" not in text or exact.exists():

@@ -134,7 +134,9 @@ class Threads(Executor):
             if job is None:
                 return
             job()
-            del job  # the variable would keep the job, and its data, during the next wait
+            # Otherwise the variable would keep the job's data in memory while the thread waits for
+            # the next job.
+            del job
 
 
 def standard_pool(most: int, name: str) -> Executor:

@@ -7,7 +7,7 @@ line feed::
     {"number":2,"time":"2026-12-21T08:00:00.125Z","previous":"9f…","event":"purged","by":"admin"}
 
 ``number``    from 1, rising by 1 through all files
-``time``      when it happened, UTC; an entry may be written a little later than the next one's time
+``time``      when the event happened, in UTC; it may be a little earlier than in the entry before
 ``previous``  SHA-256 of the line before, without its line feed, in hexadecimal; empty for number 1
 ``event``     what happened; the members after it are details
 

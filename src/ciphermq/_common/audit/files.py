@@ -101,8 +101,9 @@ class TrailFiles:
                 events = [*damage, *events]
             end = _write(end, events)
             self._end, self._damage_events = end, []
-            # The events are stored by now, so raising an error would make the caller write them
-            # twice. Files that can't be removed here are removed when the next file is begun.
+            # Delete the old files, but ignore errors. The new events are stored by now, so an error
+            # would make the caller write them twice. A file that can't be deleted now is deleted
+            # when the trail begins its next file.
             with suppress(OSError):
                 for path in removed:
                     path.unlink(missing_ok=True)
@@ -149,7 +150,7 @@ class TrailFiles:
         states = [path.stat() for _, path in files]
         total = sum(state.st_size for state in states)
         # If the system's clock jumped ahead, every file would look old enough to remove. So use the
-        # retention clock too, which doesn't follow such a jump.
+        # earlier of `now_ms` and a `RetentionClock`, which doesn't follow such a jump.
         oldest = min(now_ms, self._retention()) / 1000 - self._keep_days * limits.DAY
         count = 0
         for state in states:
@@ -163,8 +164,8 @@ class TrailFiles:
         if count < len(files):
             first = next(read_lines(files[count][1])).entry
             if first is None:
-                # The oldest remaining file is damaged. Remove nothing, so that whoever verifies the
-                # trail sees all of it.
+                # The first entry of the oldest file that would remain is damaged. So remove no
+                # file, and leave all the evidence for whoever verifies the trail.
                 return [], []
             last, last_hash = first.number - 1, first.previous
         record = Event(now_ms, REMOVED_EVENT, {"last": last, "hash": last_hash})
@@ -236,8 +237,9 @@ def _cut(path: Path, size: int, now_ms: int) -> tuple[Event, ...]:
     with path.open("r+b") as file:
         file.seek(size)
         rest = file.read()
-        # The removed bytes are dropped without a report if they look like one unfinished entry.
-        # Such an entry begins with "{", or with zeros after a power cut.
+        # If the bytes that we cut off look like a single unfinished entry, drop them without a
+        # report. An unfinished entry has no line feed, and begins with "{", or with zeros after a
+        # power cut.
         if b"\n" not in rest and rest[:1] in b"{\0":
             records: tuple[Event, ...] = ()
         else:

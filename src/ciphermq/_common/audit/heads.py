@@ -35,17 +35,16 @@ _MAX_RUN_HEADS: Final = 1024
 _MAX_RUN_MS: Final = limits.DAY * 1000
 """The longest time that one `HeadRun`, a group of stored entry hashes, may span.
 
-A group stores just two times: when the client saw its first hash, and its last. So that these times
-stay close to the time of every hash, a new group begins after a day, or after `_MAX_RUN_HEADS`
-hashes.
+A group doesn't store when each hash was seen, but only the times of its first and last hash. To
+keep those two times useful, a new group begins after a day, or after `_MAX_RUN_HEADS` hashes.
 """
 MAX_RUNS: Final = 2048
 MAX_EARLIER_HEADS: Final = 2**16
 """The most hashes of audit entries that a client stores, besides the newest one of each trail.
 
-Above this number, or above `MAX_RUNS` groups of hashes, the oldest groups are dropped. The file is
-written at each connection, and has about 1.5 MB at this limit. That is enough for five years of one
-connection an hour, or six weeks of one connection a minute.
+Above this number, or above `MAX_RUNS` groups of hashes, the oldest groups are dropped. The client
+rewrites its file of hashes whenever it connects, and the file has about 1.5 MB at this limit. That
+is enough for five years of one connection an hour, or six weeks of one connection a minute.
 """
 _DIGEST_LENGTH: Final = 16
 """Length in characters of the short digest that is stored for an earlier entry's hash.
@@ -55,7 +54,10 @@ The digest has 96 bits, so an attacker can't find another entry with the same di
 
 
 class KeptHead(TrailHead, frozen=True):
-    """The number and hash of a trail's last entry, with the broker that sent them, and when."""
+    """The number and hash of a trail's last entry, as a client has received them.
+
+    The record also says which broker sent them, and when.
+    """
 
     broker: str
     """The broker's URL, as the client knows it."""
@@ -63,7 +65,7 @@ class KeptHead(TrailHead, frozen=True):
 
     @property
     def of_several(self) -> bool:
-        """Whether `broker` is a list of several servers' URLs, as older clients could store it.
+        """Whether `broker` lists several servers' URLs, as in records from earlier releases.
 
         Each server has its own trail, and such a record doesn't say which server sent the hash. So
         the record can't prove that a server's trail was replaced.
@@ -83,7 +85,7 @@ class HeadRun(msgspec.Struct, frozen=True):
     broker: str
     since_ms: int
     until_ms: int
-    """When the client saw the first and the last of these entry hashes."""
+    """`since_ms` is when the client saw the group's first hash, and `until_ms` its last."""
     steps: Annotated[str, msgspec.Meta(pattern=r"^[0-9]{1,19}(?: [0-9]{1,19})*\Z")]
     """The entries' numbers, delta-encoded and separated by spaces: "7 2 5" means 7, 9 and 14."""
     marks: str
@@ -109,11 +111,13 @@ class HeadFile(msgspec.Struct):
 
     format: int = _FORMAT
     heads: list[KeptHead] = []
-    """The newest entry that the client has seen of each trail. The latest one stored is last."""
+    """For each audit trail, the number and hash of the newest entry that the client has seen. The
+    list is in the order in which they were stored.
+    """
     earlier: list[HeadRun] = []
     """The older entry hashes that the client has seen, in compact groups, oldest first."""
     dropped_until_ms: int = 0
-    """When the newest of the dropped entry hashes was seen, or 0 if none was dropped.
+    """The time up to which the client's old entry hashes have been dropped, or 0 if none was.
 
     Old hashes are dropped to bound the file's size.
     """
@@ -159,8 +163,8 @@ def keep_head(
 
     If a later entry than `head` is already stored, that is normally a conflict: the trail has been
     shortened. The exception is an entry that another connection stored while we waited for this
-    answer, because the trail may simply have grown meanwhile. So `asked_ms` is a time before the
-    server was asked, and `now_ms` a time after its answer arrived.
+    answer, because the trail may simply have grown meanwhile. To detect that case, pass as
+    `asked_ms` a time before the server was asked, and as `now_ms` a time after its answer arrived.
 
     Raises `AuditError`, `IdentityError` or `OSError` when the head can't be stored.
     """
@@ -174,10 +178,11 @@ def keep_head(
         ]
         newest = max(before, key=lambda each: each.number, default=None)
         if newest is not None and newest.number > head.number:
-            # The client has already seen a later entry, which suggests that the trail was
-            # shortened. But if that entry arrived after we asked the server, the trail may just
-            # have grown since the server answered. An arrival time in the future doesn't count,
-            # because the clock must have been wrong.
+            # The client has already stored a later entry than the one that the server reports,
+            # which suggests that the trail was shortened. But another connection may have stored
+            # that entry after we asked the server, and then the trail has just grown since. That
+            # excuse doesn't apply if the entry's time is in the future, because the clock must then
+            # have been wrong.
             if asked_ms is not None and asked_ms <= newest.seen_ms <= clock.now_ms():
                 return ""
             return f"it ends with entry {head.number}, and had entry {newest.number} before"
@@ -189,9 +194,9 @@ def keep_head(
         rest = [each for each in witness.heads if each not in before]
         witness.heads = [*rest, new][-AUDIT_HEADS:]
         # Move two kinds of stored hash to `witness.earlier`: the previous hash of this trail, and
-        # the hashes of any trails that no longer fit into `witness.heads`. If those were deleted
-        # instead, a hostile broker could erase the evidence about its real trail by inventing many
-        # others.
+        # the hashes of any trails that no longer fit into `witness.heads`. If the latter were
+        # deleted instead, a hostile broker could invent many trails, and so push out the evidence
+        # about its real one.
         for each in (*before, *rest[: max(0, len(rest) + 1 - AUDIT_HEADS)]):
             _add_to_run(witness.earlier, each)
         _drop_oldest_runs(witness)

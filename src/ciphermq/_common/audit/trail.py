@@ -26,8 +26,9 @@ from ciphermq._common.audit.files import TrailFiles
 from ciphermq._common.telemetry import get_logger
 
 AUDIT_WAITING: Final = 10_000  # limit
-"""Maximum number of entries that are buffered while the disk is full: some 10 MB of memory. Further
-ones are lost and counted."""
+"""The most audit entries that are buffered in memory while the disk is full. They take some 10 MB.
+Further entries are lost, and only their number is recorded.
+"""
 
 AUDIT_RETRY: Final = 5.0  # limit
 """Delay before a failed write of the trail is retried."""
@@ -118,9 +119,10 @@ class Trail:
         self._thread = threads.Thread(target=self._work, name="audit trail", daemon=True)
 
     def open(self) -> None:
-        """Read the last entry's number and hash, so that the first client can be sent them.
+        """Read the number and hash of the trail's last entry, which clients are sent as evidence.
 
-        Call this before `start`. It waits for the disk.
+        Call this before `start`, so that even the first client gets them. The call waits for the
+        disk.
         """
         with suppress(OSError):  # writing the first entry will fail too, and logs the error
             self.head = self._files.append((), self._now_ms())
@@ -236,9 +238,9 @@ class Trail:
     def _queue_counts(self) -> None:
         """Turn the counts of the last minute's rate-limited events into entries.
 
-        Each unauthenticated address gets its own entry, until the rate limit that all such
-        addresses share is reached. The remaining counts are added up in one entry for each kind of
-        event.
+        The events of unauthenticated peers get one entry for each address, as far as the rate limit
+        allows. All such peers share one limit. Beyond it, the remaining addresses' counts are added
+        up in one entry for each kind of event.
         """
         tallies, self._counts = self._counts, {}
         rest: dict[str, _EventCount] = {}

@@ -40,10 +40,12 @@ class Verdict(msgspec.Struct, kw_only=True):
     proved: int = 0
     """The number of the last entry whose hash matches one that a client has stored, or 0."""
     removed_by: int = 0
-    """The number of the entry that records the removal of the oldest files, or 0 if there is none.
+    """If the trail's oldest files have been removed, the number of the entry that records their
+    removal. Otherwise 0.
 
-    If this number is greater than `proved`, no hash that a client has stored vouches for the entry.
-    An attacker may then have removed the files and forged the entry.
+    If this number is greater than `proved`, the entry is newer than every hash that a client has
+    stored, so nothing proves that it is genuine. An attacker may then have removed the files and
+    forged the entry.
     """
     removed_at: str = ""
     """The time of the entry `removed_by`."""
@@ -54,9 +56,12 @@ class Verdict(msgspec.Struct, kw_only=True):
     yet, so no client has its hash.
     """
     other_trails: int = 0
-    """The number of hashes stored by clients that belong to other brokers' trails."""
+    """How many of the clients' stored hashes could not be checked, because they come from the audit
+    trails of other brokers.
+    """
     unchecked_until: str = ""
-    """The time up to which clients have dropped their old entry hashes, or "" if they dropped none.
+    """The time up to which clients no longer have the entry hashes that they received, or "" if
+    they still have all of them. A client drops its oldest hashes when it has too many.
 
     A rewrite of the trail before this time may go unnoticed.
     """
@@ -86,7 +91,10 @@ def read_trail(directory: Path) -> Iterator[tuple[Path, Read]]:
 def verify(
     directory: Path, heads: Iterable[KeptHead] = (), *, witnesses: Sequence[HeadFile] = ()
 ) -> Verdict:
-    """Check a whole trail against the entry hashes in `heads` and in the files `witnesses`."""
+    """Check a whole trail, and compare it with the entry hashes that clients have stored.
+
+    The hashes can be passed singly in `heads`, or as the clients' whole files in `witnesses`.
+    """
     found = Verdict()
     heads = {*heads, *(head for witness in witnesses for head in witness.heads)}
     runs = {run for witness in witnesses for run in witness.earlier}
@@ -108,7 +116,8 @@ def verify(
 def _follow(found: Verdict, directory: Path, hashes: dict[int, str]) -> None:
     """Check that each entry contains the previous entry's hash, and put the results in `found`.
 
-    The keys of `hashes` are entry numbers. Their values are set to the hashes of those entries.
+    `hashes` is an output parameter. Its keys are the numbers of the entries that the caller wants
+    to compare, and this function sets each value to that entry's hash.
     """
     chain: Chain | None = None
     before: tuple[int, str] = (0, "")

@@ -20,8 +20,8 @@ HTTP_LOGIN_LIFETIME: Final = 12 * 3600.0  # limit
 """How long an administrator's login on the operators' web page is valid: a working day."""
 
 HTTP_LOGINS: Final = 1000  # limit
-"""Maximum number of unused login links, and separately of logins, on the operators' page. A further
-one evicts the oldest.
+"""The most unused login links that the operators' page stores, and also the most logins. At either
+limit, a new link or login evicts the oldest one.
 """
 
 
@@ -42,7 +42,7 @@ class Logins:
     """
 
     link_lifetime: ClassVar[float] = limits.HTTP_LINK_LIFETIME
-    """Seconds for which a login link is valid. The broker of `ciphermq dev` has a longer time."""
+    """Seconds for which a login link is valid. `ciphermq dev` sets a longer time for its broker."""
 
     def __init__(
         self,

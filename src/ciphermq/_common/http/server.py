@@ -31,7 +31,9 @@ HTTP_HEAD: Final = 16 * limits.KIB  # limit
 """Maximum size of a request line with its headers. Browsers send less than 2 KiB."""
 
 HTTP_BODY: Final = 16 * limits.KIB  # limit
-"""Maximum size of a request's body, which is a command with a queue's name."""
+"""Maximum size of a request's body. The bodies are small: they hold a login token, or the name of
+the queue or other object on which an administrator acts.
+"""
 
 
 PLAIN: Final = "text/plain; charset=utf-8"
@@ -178,8 +180,8 @@ class HttpServer:
 
         Normally this is the oldest connection that has not sent its request. But if at least half
         of the connections are being answered, as when clients don't read their responses, the
-        oldest of those is closed. Otherwise new connections would be evicted before they could send
-        a request.
+        oldest of those is closed. Without that exception, new connections would be evicted before
+        they could send a request.
         """
         tasks = self._reading if len(self._reading) > len(self._answering) else self._answering
         oldest = next(iter(tasks))

@@ -103,9 +103,10 @@ class History:
 
 KEY_HEADER: Final = "ciphermq-key"
 _CACHE_FACTOR: Final = 9
-"""How long the data for the operators' page is cached, as a multiple of the time to compute it.
+"""How long the data for the operators' page is cached, as a multiple of the time that it took to
+compute.
 
-With a factor of 9, recomputing one screen takes at most a tenth of the time.
+With a factor of 9, the server spends at most a tenth of its time on recomputing one screen.
 """
 
 _FILES: Final = {

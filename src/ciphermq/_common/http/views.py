@@ -50,7 +50,7 @@ class Chart(msgspec.Struct, frozen=True):
     step_seconds: float
     lines: dict[str, list[float | None]]
     end_ms: int = 0
-    """The time of the last values in milliseconds since 1970, or 0 for now."""
+    """The time of each line's last value, in milliseconds since 1970, or 0 for now."""
 
 
 class Column(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -65,14 +65,17 @@ class Column(msgspec.Struct, frozen=True, omit_defaults=True):
 class PageAction(msgspec.Struct, frozen=True):
     """An action that an administrator can perform on an object, such as a queue.
 
-    If the action belongs to a table, the object's name is the first value of a row. If the action
-    belongs to a whole screen, the name is that screen's title.
+    The action is passed the object's name. If the action is offered in a table, that name is the
+    first value of the chosen row. If it is offered for a whole screen, the name is that screen's
+    title.
     """
 
     name: str
     label: str
     question: str
-    """The question for confirmation; ``{}`` stands for the object's name."""
+    """The question with which the page asks the administrator to confirm the action. ``{}`` stands
+    for the object's name.
+    """
     destructive: bool = False
 
 
@@ -98,7 +101,9 @@ class Table(msgspec.Struct, frozen=True, omit_defaults=True):
     """The number of rows in the whole table, if `rows` has only some of them."""
     actions: list[PageAction] = []
     paging: Paging | None = None
-    """Which page `rows` is, or None if the browser should sort and page `rows` itself."""
+    """If the server has split the table into pages, this says which page `rows` holds. If it is
+    None, the browser sorts `rows` and splits them into pages itself.
+    """
 
 
 class PageView(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -110,7 +115,9 @@ class PageView(msgspec.Struct, frozen=True, omit_defaults=True):
     charts: list[Chart] = []
     tables: list[Table] = []
     filter: bool = False
-    """Whether the page offers a search for names, which it sends in the query as ``filter``."""
+    """Whether the page shows a box to search for names. The browser sends the search text as the
+    query parameter ``filter``.
+    """
     actions: list[PageAction] = []
     parent: str = ""
     """The screen one level up, by name. For a queue's screen, that is the list of all queues.

@@ -70,7 +70,10 @@ class PendingWrite(NamedTuple):
         return cls(inode, offset, size, bytes(checksums))
 
     def found_in(self, descriptor: int) -> int:
-        """Return how many bytes of this write the file has, up to the first page that differs."""
+        """Return how many bytes of this write have reached the open file `descriptor`.
+
+        The write is compared page by page, and counting stops at the first page that differs.
+        """
         at = self.offset
         for (checksum,) in struct.iter_unpack(">I", self.checksums):
             size = min(PAGE - at % PAGE, self.offset + self.size - at)
@@ -85,8 +88,9 @@ class PendingWriteRow:
     """The database row that records the write in progress to one output file.
 
     When the written messages are committed, a trigger deletes the row. The code that owns the
-    database defines that trigger. A trigger fires even if an earlier release uses the database, so
-    the row never describes bytes whose messages were acked.
+    database defines that trigger. It is a trigger, and not Python code, so that it also works if an
+    earlier release opens the database. The row therefore never describes bytes whose messages were
+    acked.
     """
 
     def __init__(self, database: sqlite3.Connection, path: str) -> None:

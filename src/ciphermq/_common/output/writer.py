@@ -6,9 +6,9 @@ again, to the file that the path names now. Only then may the messages be acked.
 
 To undo a write, the writer removes only bytes that it has identified as its own and unacked. While
 running, it compares the file's bytes with those that it wrote. After a crash, it uses the checksums
-in a `PendingWrite`. If another program has appended data after such bytes, that data is moved up to
-close the gap. During the move it is saved in ``.NAME.ciphermq-tail``, so that a crash can't lose
-it.
+in a `PendingWrite`. If another program has appended data after such bytes, that data is moved
+towards the start of the file to close the gap. During the move, the data is saved in
+``.NAME.ciphermq-tail``, so that a crash can't lose it.
 """
 
 from __future__ import annotations
@@ -40,10 +40,10 @@ file often gets the inode of a deleted one.
 
 
 def forget_writer(descriptor: int) -> None:
-    """Remove the extended attribute that names the last receiver to write to the file.
+    """Remove the file's extended attribute that names the receiver that wrote to it last.
 
-    If that receiver was killed and runs again, it then won't mistake newer bytes for its own
-    interrupted write and remove them.
+    That receiver may have been killed during a write, which it tries to undo at its next start.
+    Without the attribute, it won't mistake newer bytes in the file for its own and remove them.
     """
     if hasattr(os, "removexattr"):
         with suppress(OSError):
@@ -87,13 +87,13 @@ class FileWriter:
         return self._file.fd
 
     def recover(self, *, keep_complete: bool = False) -> bytes:
-        """Remove the bytes that a killed receiver wrote to the file but did not commit.
+        """Undo the write that this receiver's previous run began but did not commit.
 
-        They are removed even if the file has since been renamed within its directory. With
-        `keep_complete`, only an incomplete write is removed.
+        The write's bytes are removed even if the file has since been renamed within its directory.
+        With `keep_complete`, they are removed only if the write is incomplete.
 
-        If `keep_complete` has left a complete write in a renamed file, return the bytes of that
-        write. Otherwise return no bytes.
+        Return ``b""``, with one exception: if a complete write was kept, and its file has been
+        renamed, return the bytes of that write.
         """
         kept = b""
         with self._explained():
@@ -115,10 +115,10 @@ class FileWriter:
     def _remove_pending(
         self, file: _OpenFile, write: PendingWrite, *, keep_complete: bool
     ) -> bytes:
-        """Remove the bytes of the uncommitted `write` from `file`, and return ``b""``.
+        """Remove the bytes of an uncommitted `write` from `file`.
 
         If `keep_complete` is true and all bytes of the write are in the file, leave them there and
-        return them instead.
+        return them. In every other case, return ``b""``.
         """
         found = write.found_in(file.fd)
         if keep_complete and found == write.size:
@@ -130,9 +130,9 @@ class FileWriter:
 
     def _was_last_writer(self, file: _OpenFile, write: PendingWrite) -> bool:
         if file.writer() is None:
-            # The file has no attribute with the name of its last writer. Set an empty one, to test
-            # whether the file system supports extended attributes. If it does, the killed receiver
-            # would have left its name, so that receiver did not write this file.
+            # The file has no extended attribute that names its last writer. Either the file system
+            # doesn't support such attributes, or our previous run didn't write this file, since it
+            # would have left its name. Set an empty attribute to find out which.
             file.set_writer(b"")
         writer = file.writer()
         return file.inode == write.inode if writer is None else writer == self._name
@@ -191,8 +191,9 @@ class FileWriter:
                     return None
             if not extents:
                 return offset
-            # If another program has changed the file's size just before our write, the bytes are at
-            # a different offset from the recorded one. So record the write again.
+            # Another program may have changed the file's size just before our write. Our bytes are
+            # then not at the offset that we recorded for undoing the write after a crash, so record
+            # the actual offset.
             if extents[0].start != offset:
                 self._record(chunks, extents[0].start)
             system.sync_data(file.fd)
@@ -235,7 +236,9 @@ class FileWriter:
 @contextmanager
 def _chunks_of(content: bytes | Path) -> Iterator[Chunks]:
     if isinstance(content, bytes):
-        yield lambda _: iter([content])  # one write, which no other program's write can split
+        # Yield the bytes as one chunk. They then take a single write, and another program's data
+        # can't land in the middle of them.
+        yield lambda _: iter([content])
     else:
         with content.open("rb") as source:
             yield partial(read_chunks, source.fileno(), 0)
@@ -260,15 +263,16 @@ class _OpenFile:
     def __init__(self, path: Path, *, may_be_nameless: bool = True) -> None:
         """Open and lock the file.
 
-        A file without a directory entry normally counts as deleted. With `may_be_nameless`, a file
-        that already has no entry when it is opened doesn't count as deleted. An example is an
-        anonymous temporary file that is passed as /dev/stdout.
+        An open file that has no directory entry normally counts as deleted. But some files never
+        have one, such as an anonymous temporary file that is passed as /dev/stdout. With
+        `may_be_nameless`, a file that already lacks an entry when it is opened doesn't count as
+        deleted.
         """
         self._path = path
         real = path.resolve()
         self._tail = real.with_name(f".{real.name}.ciphermq-tail")
-        # A new file is readable only by its owner, because it holds messages that were encrypted in
-        # transit.
+        # If `claim` creates the file, it makes it readable only by its owner. That matters because
+        # the file will hold decrypted messages.
         self.fd = disk.claim(path)
         try:
             fcntl.fcntl(self.fd, fcntl.F_SETFL, os.O_APPEND)
@@ -312,9 +316,10 @@ class _OpenFile:
             extents.append(range(start, end))
 
     def remove(self, offset: int, size: int, on_removed: Callable[[], None]) -> None:
-        """Remove `size` bytes at `offset`, and move the rest of the file up.
+        """Cut `size` bytes out of the file at `offset`, and close the gap.
 
-        `on_removed` is called after the removal and before the rest is written back.
+        The bytes after the gap are saved in a temporary file, and are appended again once the file
+        has been truncated. `on_removed` is called between the truncation and that append.
         """
         saved_until = offset + size
         for _ in range(_ATTEMPTS):

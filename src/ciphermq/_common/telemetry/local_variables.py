@@ -8,14 +8,16 @@ from types import FrameType, FunctionType, TracebackType
 from typing import Final
 
 _MODULE_NAMES: Final[tuple[str, ...]] = ("__name__", "__file__", "__loader__")
-"""The globals by which tools find a frame's module and its source."""
+"""The global variables from which tools, such as error trackers, find a frame's module and its
+source code.
+"""
 
 _FIRST_INSTRUCTION: Final = 0
 """The instruction offset (`tb_lasti`) of the tracebacks that `remove_from` builds.
 
-Django's error report fails for a traceback without an offset. Offset 0 suits the substitute frames,
-which belong to generators: a generator's instruction 0 has the code's first line number, and no
-column numbers.
+Django's error report fails for a traceback without an offset. The frames in these tracebacks are
+stand-ins that come from a generator (see `_template`). Offset 0 suits them, because a generator's
+first instruction has the first line number of its code, and no column numbers.
 """
 
 
@@ -44,9 +46,10 @@ def remove_from(error: BaseException) -> None:
 
 
 def _template() -> Iterator[None]:
-    """Serve as the code of the substitute frames that replace a traceback's real frames.
+    """Provide the code object for the empty frames that replace a traceback's real frames.
 
-    A generator is used because its frame has no variables and no caller until it starts.
+    This is a generator, because the frame of a generator that has not started has no variables and
+    no caller.
     """
     yield
 

@@ -82,8 +82,9 @@ class Logger:
         cleaned = {
             key: clean(key, value) for key, value in (*self._fields.items(), *fields.items())
         }
-        # An application's log handlers write the text as it is, so a line feed from the broker or a
-        # sender could forge a log line. Therefore the text is escaped.
+        # Escape control characters. The fields may hold text from the broker or a sender, and the
+        # application's log handlers write it unchanged, so a line feed in it could forge a log
+        # line.
         text = printable("".join(f" {key}={value}" for key, value in cleaned.items()))
         # Error trackers group log records by their format string, so the event's fixed text is used
         # as the format string. The fields are passed as an argument, because untrusted text in them

@@ -20,11 +20,14 @@ import msgspec
 from ciphermq._common import clock
 
 LOG_CHUNK: Final = 1024  # limit
-"""How many log lines about messages are passed to the logging thread at a time: about a millisecond
-of its work."""
+"""How many log lines about messages are passed to the logging thread at a time. Writing that many
+takes the thread about a millisecond.
+"""
 
 LOG_FLUSH: Final = 0.1  # limit
-"""How long an incomplete chunk of log lines waits before it is flushed."""
+"""The longest time for which log lines about messages are collected before they are passed to the
+logging thread, if there are fewer than `LOG_CHUNK`.
+"""
 
 
 _LEVEL: Final = "INFO"
@@ -44,15 +47,17 @@ class MessageEvent(msgspec.Struct, gc=False):
     what: ClassVar[str]
     """The text that every log line of this class has in its field `event`."""
     words: ClassVar[tuple[str, str, str]]
-    """The fixed text of the field `message`, in three parts.
+    """The fixed words of the log line's field `message`, in three parts.
 
-    The parts stand before the id, between the id and the name of the exchange or queue, and after
-    that name. The wording is the same as in CipherMQ 1.x, because people search their logs for it.
+    The field consists of the first part, the id of the message or batch, the second part, the name
+    of the exchange or queue, and the third part. The wording is the same as in CipherMQ 1.x,
+    because people search their logs for it.
     """
     place: ClassVar[int] = 0
-    """The index, among the fields that a subclass adds, of the exchange or queue that is logged.
+    """Which of a subclass's own fields holds the exchange or queue that the log line names, as an
+    index into those fields.
 
-    It is 0 if the log line names neither.
+    The index is 0 if the log line names neither.
     """
 
     timestamp: str

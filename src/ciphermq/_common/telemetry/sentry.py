@@ -33,7 +33,9 @@ _QUOTING_LIBRARIES: Final = (
 """Prefixes of the modules whose log records and exceptions quote the values passed to them."""
 
 _QUOTING_CATEGORIES: Final = ("graphql", "httplib", "query", "redis", "subprocess")
-"""Prefixes of the breadcrumb categories in which the SDK records the application's calls."""
+"""Prefixes of the categories of Sentry breadcrumbs that may quote a payload. In these breadcrumbs
+the SDK records the application's queries, requests and commands.
+"""
 
 _HARMLESS_DATA: Final = ("http.method", "http.request.method", "http.response.status_code")
 
@@ -54,10 +56,11 @@ _START_OF_VALUES: Final = re.compile(
 
 
 def begin_call() -> None:
-    """Start a new Sentry scope and trace. The current context must belong to one handler call.
+    """Start a new Sentry scope and trace for one call of a message handler.
 
-    As in a web request, the call sees the tags that the application has set at its start, and no
-    other call sees the tags, the user or the breadcrumbs that this call adds.
+    Call this in a `contextvars` context that belongs to that call alone. As in a web request, the
+    call inherits the tags that the application set at start-up, and no other call sees the tags,
+    the user or the breadcrumbs that this call adds.
     """
     if (sdk := _started_sdk()) is None:
         return
@@ -88,8 +91,8 @@ def _started_sdk() -> Any:
 
 
 def _without_payloads(event: dict[str, Any], _hint: object) -> dict[str, Any]:
-    # If the event has no "threads" key, the SDK later adds the caller's stack with its variables.
-    # So make sure that the key exists.
+    # If the event has no "threads" key, Sentry's SDK later adds the current stack, with its local
+    # variables. So make sure that the key exists.
     threads = event.setdefault("threads", {"values": []})
     exceptions = event.get("exception", {}).get("values", ())
     for owner in (*threads.get("values", ()), *exceptions):
@@ -116,7 +119,7 @@ def _without_payloads(event: dict[str, Any], _hint: object) -> dict[str, Any]:
 
 
 def _without_values(breadcrumb: dict[str, Any]) -> dict[str, Any]:
-    """Reduce a library's breadcrumb to the kind of call, such as INSERT.
+    """If a breadcrumb records a library call, keep only its first word, such as INSERT.
 
     The rest of the text is dropped, because a statement, a URL or a command line can contain a
     payload. The result is a copy, because the original may belong to a web request's scope.
