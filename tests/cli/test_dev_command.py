@@ -171,6 +171,14 @@ def test_further_ctrl_cs_kill_a_handler_that_hangs(terminals: Terminals) -> None
     wait_until_no_process_is_left(terminals)
 
 
+@pytest.mark.extended
+def test_the_log_says_when_a_slow_handler_is_killed(terminals: Terminals) -> None:
+    dev = start_with_a_child(terminals)
+    terminals.run("echo tea | ciphermq send billing - --identity shop")
+    dev.shows("hanging").process.send_signal(signal.SIGINT)
+    dev.shows("killing this process, which has not stopped in 10 seconds").wait()
+
+
 def test_the_broker_is_that_of_the_named_deployment(terminals: Terminals) -> None:
     port = free_port()
     dev = terminals.start(f"ciphermq dev --port {port}", CIPHERMQ_HOME="elsewhere")

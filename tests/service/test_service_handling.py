@@ -161,13 +161,15 @@ def test_two_services_cant_share_an_outbox(where, broker):
         broker.run(Service("stock", database=where), database=where)
 
 
-def test_a_stop_lets_the_running_handler_commit(file, broker, shop):
+def test_a_stop_lets_the_running_handler_commit(file, broker, shop, caplog):
+    caplog.set_level(logging.INFO, "ciphermq")
     service, begun = billing_service(), threading.Event()
 
     @service.handler(senders="shop")
     def handle(order: Order, db):
         begun.set()
         until(lambda: service.why_not_ready() == "the service is stopping")
+        until(lambda: "waits for a handler's running calls" in caplog.text)
         bill(order, db)
 
     broker.run(service, database=file)

@@ -71,10 +71,11 @@ class DevProcess:
             return json.loads(await self._reader.readuntil())
         return None
 
-    async def stop(self) -> None:
+    async def stop(self, show: Callable[[str], None]) -> None:
         """Stop the process with SIGTERM, and then kill whatever is left of its process group.
 
-        If this is cancelled, the group is killed at once.
+        If the process doesn't end in time, `show` gets a line that says so. If this is cancelled,
+        the group is killed at once.
         """
         try:
             if self.is_at_prompt:
@@ -85,6 +86,11 @@ class DevProcess:
                     # warning.
                     os.kill(self._process.pid, signal.SIGTERM)
             await asyncio.wait([self.ended], timeout=child.DEV_STOP_TIMEOUT)
+            if not self.ended.done():
+                show(
+                    "ciphermq dev: killing this process, which has not stopped in "
+                    f"{child.DEV_STOP_TIMEOUT:g} seconds. An interrupted handler will run again"
+                )
         finally:
             for prompt in self._prompts:
                 prompt.cancel()
@@ -140,7 +146,7 @@ async def started(
         copying = asyncio.create_task(_copy_lines(pipe, dispatch))
         stack.callback(copying.cancel)
         stack.push_async_callback(asyncio.wait, [copying], timeout=_OUTPUT_DRAIN_TIMEOUT)
-        stack.push_async_callback(process.stop)
+        stack.push_async_callback(process.stop, show)
         yield process
 
 

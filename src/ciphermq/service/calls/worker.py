@@ -10,6 +10,7 @@ from functools import partial
 from typing import Any, Final
 
 from ciphermq._common import clock, django_connections
+from ciphermq._common.telemetry import get_logger
 from ciphermq._common.threads import in_daemon_thread
 from ciphermq.client import sync
 from ciphermq.client.client import Client
@@ -28,6 +29,8 @@ from ciphermq.service.database import ServiceDatabase
 from ciphermq.service.handlers import SERVICE_MAX_SIZE, HandlerDefinition, naming, starts_async
 from ciphermq.service.metrics import ServiceMetrics
 from ciphermq.service.outages import retrying
+
+_log = get_logger("client")
 
 SERVICE_PREFETCH: Final = 16  # limit
 """How many messages a service prefetches for each concurrent call. With more, replicas would share
@@ -174,6 +177,13 @@ class QueueWorker:
         self._admission.is_stopping = True
         if self._receiver is not None:
             self._receiver.stop()
+        if running := self.working_calls():
+            _log.info(
+                "the service is stopping, and waits for a handler's running calls",
+                handler=self.handler.name,
+                calls=len(running),
+                handler_timeout=self.handler.timeout,
+            )
         records_until = clock.source.monotonic() + self.handler.timeout
         await self._let_calls_end(task, records_until)
         # A call that was waiting for a database connection may have started meanwhile. If so, we
