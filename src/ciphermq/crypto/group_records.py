@@ -196,8 +196,9 @@ def _latest_revocation_ms(der: bytes) -> int:
 
 
 def predates(record: GroupRecord, revoked_ms: int) -> bool:
-    """Return whether the record may be older than a revocation at `revoked_ms`.
+    """Return whether the group's record may have been signed before the time `revoked_ms`.
 
-    The comparison allows for clock skew. A `revoked_ms` of 0 means that nothing is revoked.
+    `revoked_ms` is when a certificate was revoked, or 0 if none was. The comparison allows for
+    clock skew.
     """
     return revoked_ms > 0 and record.not_before_ms < revoked_ms + _SKEW_MS

@@ -44,9 +44,9 @@ from ciphermq.protocol.signedrecord import MAX_VERSION, SignedRecord
 from ciphermq.protocol.suites import Suite
 
 KEY_RECORD_WARNING: Final = 14 * limits.DAY  # limit
-"""How long before a receiver's key record expires its senders begin to log a warning. For a
-short-lived record, the warnings begin only in the last quarter of its lifetime. A connected client
-renews its record before the warnings begin.
+"""Senders begin to log a warning when a receiver's key record has only this much time left. For a
+short-lived record, the warnings begin only in the last quarter of its lifetime. A receiver that is
+connected renews its record before the warnings begin.
 """
 
 
@@ -176,8 +176,8 @@ def revoked_key(
         try:
             verifier.check_signer(signed.chain, now_ms, now_ms)
         except SenderCertificateNotValid:
-            # The certificate is not valid now, but we need to know whether it is also revoked. So
-            # check it again as of its last valid moment.
+            # The certificate is not valid now, and that error hides whether it is also revoked. So
+            # check it again, as if it had signed at its last valid moment.
             expiry = names.load(signed.chain[0]).not_valid_after_utc
             verifier.check_signer(signed.chain, dates.to_ms(expiry), now_ms)
     except SenderRevoked:
@@ -280,7 +280,7 @@ def _signer(signed: SignedRecord[KeyRecord], verifier: ChainVerifier, now_ms: in
 def _certificate_date_error(
     signed: SignedRecord[KeyRecord], now_ms: int, error: Exception
 ) -> KeyRecordError:
-    """Return the error for a record whose signer's certificate has expired or is not valid yet."""
+    """Return the error for a record that is signed with an expired or not yet valid certificate."""
     client = signed.record.client
     if now_ms < dates.to_ms(names.load(signed.chain[0]).not_valid_before_utc):
         return KeyRecordNotYetValid(

@@ -26,10 +26,10 @@ _PKCS7: Final = b"\x06\x09\x2a\x86\x48\x86\xf7\x0d\x01\x07\x02"
 
 
 def explain(path: Path) -> str:
-    """Return the end of an error message that names the file's format and how to convert it to PEM.
+    """Return a text that names the file's format, and says how to convert the file to PEM.
 
-    The text begins with a colon. It is empty if the file is PEM, has an unknown format or can't be
-    read.
+    The text is to be appended to an error message, so it begins with a colon. It is empty if the
+    file is PEM, has an unknown format or can't be read.
     """
     try:
         with path.open("rb") as file:
@@ -44,7 +44,7 @@ def explain(path: Path) -> str:
 
 
 def is_behind_another(certificate: Path, key: Path, passphrase: str | None) -> bool:
-    """Return whether the certificate for `key` is in the file `certificate`, after another one."""
+    """Return whether the file `certificate` has the certificate for `key`, but not first."""
     secret = passphrase.encode() if passphrase is not None else None
     with suppress(OSError, ValueError, TypeError, UnsupportedAlgorithm):
         public_key = serialization.load_pem_private_key(key.read_bytes(), secret).public_key()

@@ -30,8 +30,9 @@ from ciphermq.crypto import fips
 from ciphermq.errors import PassphraseError, SecretDamaged
 
 MAX_SCRYPT_MEMORY: Final = 1024 * limits.MIB
-"""The most memory that scrypt may use to open a passphrase-protected file. It is eight times what
-CipherMQ's own files need, and keeps a file from elsewhere from exhausting memory.
+"""The most memory that scrypt may use to open a passphrase-protected file. This is eight times what
+CipherMQ's own files need. A file states its own scrypt parameters, so without the limit an
+untrusted file could exhaust the memory.
 """
 
 MAX_SCRYPT_PASSES: Final = 16
@@ -138,9 +139,9 @@ def to_bytes(phrase: str) -> bytes:
 def spellings(phrase: str) -> tuple[bytes, ...]:
     """Return each encoding of the passphrase with which a secret may have been encrypted.
 
-    The first is the result of `to_bytes`. The others keep the surrounding white space or add the
-    byte-order mark that a passphrase file may have had. So a user can also type a passphrase that
-    originally came from a file.
+    The first is the result of `to_bytes`. The others keep the surrounding white space, or add a
+    byte-order mark. A passphrase that was read from a file may have included those when the secret
+    was encrypted, and the user must still be able to type it.
     """
     _check_not_empty(phrase)
     exact = unicodedata.normalize("NFC", phrase.removeprefix(textfile.MARK))

@@ -9,8 +9,9 @@ Days count from 1970-01-01 in UTC. HKDF is HKDF-SHA256 (RFC 5869) without a salt
 
 The seed of a day yields the keys of that day and of all later days. So all copies of an identity
 derive the same keys without exchanging a message, and replacing a seed with a later one destroys
-the earlier keys. A key rotation schedule only chooses the days whose keys are registered at the
-broker, so the schedule can change at any time.
+the earlier keys. An identity that rotates its keys on a schedule registers only some days' keys at
+the broker. The keys themselves don't depend on the schedule, so the schedule can change at any
+time.
 """
 
 from __future__ import annotations
@@ -38,7 +39,11 @@ _SHA256: Final = hashes.SHA256()
 
 @dataclass(frozen=True, slots=True)
 class KeySeed:
-    """The secret from which the sealing keys of one day and all later days are derived."""
+    """The secret from which a client's sealing keys are derived, one key for each day.
+
+    A seed gives the key of its `day`, counted from 1970-01-01, and the keys of all later days. It
+    reveals no earlier key.
+    """
 
     suite: Suite
     day: int
@@ -52,7 +57,12 @@ class KeySeed:
 
     @classmethod
     def of_key(cls, key: FileOpener) -> KeySeed:
-        """Derive the seed of day 0 from a private key. The same key always gives the same seed."""
+        """Derive the first seed of a chain of daily seeds from an existing private key.
+
+        Each day's seed is derived from the previous day's. This one is the seed of day 0, which is
+        1970-01-01, and `advanced_to` gives any later day's. The same key always gives the same
+        seed.
+        """
         return cls(key.suite, 0, _derive(key.private_bytes(), _FIRST_LABEL + bytes([key.suite])))
 
     def advanced_to(self, day: int) -> KeySeed:

@@ -83,8 +83,9 @@ class Policy(msgspec.Struct, frozen=True, omit_defaults=True):
         try:
             return msgspec.json.decode(path.read_bytes(), type=cls)
         except FileNotFoundError:
-            # A CA without policy.json was made by an older release. Its clients may be old too, and
-            # recognise only the old identifier of the key usage for signing.
+            # A CA without policy.json was made by an older release, so its clients may be old too.
+            # Old clients accept a signing certificate only if it has `names.OLD_SIGNING_USAGE`, so
+            # keep issuing certificates with that key usage.
             return cls(old_usage=True)
         except (OSError, *UNDECODABLE) as error:
             raise AuthorityError(f"{path} can't be read: {error}") from error
@@ -230,7 +231,10 @@ class CaDirectory:
         return None
 
     def newest_of_all(self) -> list[Issued]:
-        """Return each client's last signing certificate, unless it is revoked, sorted by name."""
+        """Return the last signing certificate of each client, sorted by the client's name.
+
+        A client is left out if that certificate is revoked.
+        """
         return [item for name in self._issued.clients() if (item := self.newest(name))]
 
 
@@ -306,9 +310,9 @@ class Authority(CaDirectory):
         *,
         new: bool,
     ) -> Authority:
-        # A CRL can ask clients to put its number into a header of each batch. Only a newly created
-        # CA does that by default. An imported CA may have receivers of older releases, which would
-        # pass that header on to the application.
+        # A CRL can ask clients to put the CRL's number into a header of each batch. By default,
+        # only the CRLs of a newly created CA do that. The clients of an imported CA may include
+        # receivers of older releases, which would pass that header on to the application.
         issuer = profiles.Issuer(certificate, key)
         first = profiles.revocation_list(issuer, 1, (), now_ms, number_in_batches=new)
         with disk.new_directory(path) as directory:
@@ -428,7 +432,8 @@ class Authority(CaDirectory):
         """Issue a client's certificate for a key that was made elsewhere.
 
         Only the name and the key are taken from `request`; everything else in it is ignored. Raises
-        `CertificateError` for a bad name, key or proof of possession.
+        `CertificateError` if the name or the key is not acceptable, or if the request is not signed
+        with that key.
         """
         name = names.request_name(request)
         key = request_key(request)
@@ -560,9 +565,9 @@ class Authority(CaDirectory):
         end_ms = needed_ms = dates.to_ms(certificate.not_valid_after_utc)
         if days := self.policy.list_days:
             # The operator has set a fixed lifetime for CRLs, so even a new CRL may expire before
-            # the certificate does. Each new CRL must be distributed to all identities. So don't
-            # issue one for every certificate, but only when a tenth of the last CRL's lifetime has
-            # passed.
+            # the certificate does. Issuing a CRL with every certificate would be a burden, because
+            # each new CRL must be distributed to all identities. So issue one only if a tenth of
+            # the last CRL's lifetime has passed.
             needed_ms = min(end_ms, now_ms + days * dates.DAY_MS * 9 // 10)
         if self.revocation_list().next_update_ms < needed_ms:
             self._next_crl(now_ms, covers_ms=end_ms)
@@ -599,7 +604,10 @@ def load_request(data: bytes) -> x509.CertificateSigningRequest:
 
 
 def load_companion(data: bytes) -> x509.CertificateSigningRequest | None:
-    """Return the second request in `data`, for a TLS-only certificate, or None if absent."""
+    """Return the second certificate request in `data`, or None if there is no second one.
+
+    A client adds a second request if it needs a separate certificate that is only for TLS.
+    """
     found = pem.blocks("CERTIFICATE REQUEST", data)
     if len(found) > 2:
         raise CertificateError(f"a file has one request or two, this one has {len(found)}")
@@ -629,7 +637,10 @@ def check_companion(
 
 
 def companion_named(request: x509.CertificateSigningRequest) -> str | None:
-    """Return the digest of the client's second, TLS-only key from `request`, or None if absent."""
+    """Return the digest of a second key that `request` names, or None if it names none.
+
+    A client names a second key if it wants a separate certificate for it that is only for TLS.
+    """
     try:
         return request.attributes.get_attribute_for_oid(names.COMPANION).value.decode()
     except (x509.AttributeNotFound, *names.UNREADABLE):

@@ -1,9 +1,9 @@
 """Manages a certificate's file, and a copy of the certificate from before the last renewal.
 
 If the clocks of the CA and the holder were both ahead during a renewal, the new certificate is not
-valid yet once the clocks are corrected. The holder then falls back to the former certificate. That
-choice depends only on the holder's own clock and writes nothing, so a broker can't bring a former
-certificate back into use.
+valid yet once the clocks are corrected. The holder then falls back to the former certificate. The
+holder decides that by its own clock alone, and changes no file. So a broker can't make it return to
+a former certificate.
 """
 
 from __future__ import annotations
@@ -37,9 +37,10 @@ def replace(path: Path, new: x509.Certificate) -> None:
     if present is not None and present != new and holder_of(present) == holder_of(new):
         begin_ms, end_ms = dates.validity_ms(present)
         served_ms = dates.validity_ms(new)[0] - begin_ms
-        # A wrong clock can cause two renewals in quick succession, and both new certificates are
-        # then dated in the future. The existing fallback is the only valid certificate in that
-        # case. So replace the fallback only with a certificate that has been in use for a while.
+        # The replaced certificate normally becomes the fallback. But a wrong clock can cause two
+        # renewals in quick succession, which are both dated in the future. The existing fallback is
+        # then the only valid certificate, and must be kept. So overwrite it only with a certificate
+        # that has been in use for a while.
         has_served = served_ms >= min(dates.DAY_MS, (end_ms - begin_ms) // 4)
         if has_served or former is None or holder_of(former) != holder_of(new):
             _write(_former_path(path), present)
@@ -49,7 +50,8 @@ def replace(path: Path, new: x509.Certificate) -> None:
 def set_former(path: Path, former: x509.Certificate) -> list[Path]:
     """Store `former` as the fallback for the certificate in `path`.
 
-    Return a list with the fallback's file if that file has changed, or else an empty list.
+    The fallback is used while the certificate in `path` is not valid yet. Return the files that
+    were written: the fallback's file, or none if it already had that certificate.
     """
     target = _former_path(path)
     if _read(target) == former:

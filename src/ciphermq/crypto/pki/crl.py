@@ -40,9 +40,9 @@ class RevocationList:
         try:
             crl = x509.load_der_x509_crl(der)
             self.issuer = _signer(crl, authorities)
-            # The byte before the signature counts the signature's unused bits, and is not itself
-            # signed. If that byte is changed, `cryptography` still accepts the CRL, but TLS then
-            # refuses every certificate.
+            # In DER, the signature is preceded by a byte that counts its unused bits. That byte is
+            # not signed, so anybody can change it. `cryptography` would still accept such a CRL,
+            # but TLS would then refuse every certificate. So require the byte to be 0.
             if not der.endswith(b"\0" + crl.signature):
                 raise RevocationListStale("the CRL's signature is malformed")
             self.number = _number(crl)
@@ -78,25 +78,30 @@ class RevocationList:
         self.next_update_ms = dates.to_ms(next_update)
 
         self.set_aside: tuple[RevocationList, ...] = ()
-        """Other CRLs of this CA that are kept but not in use, for example because they are dated in
-        the future. Their revocations count too, and are included in `serials`. See `crl_merge` for
-        the rules.
+        """Other CRLs of the same CA that are kept together with this one, although they are not in
+        use, for example because they are dated in the future. Their revocations count too, and are
+        included in this object's `serials`. See `crl_merge` for the rules.
         """
         self._alone: RevocationList | None = None
 
     @property
     def parts(self) -> tuple[RevocationList, ...]:
-        """This CRL without any merged-in revocations, followed by the CRLs in `set_aside`."""
+        """The individual CRLs that this object combines.
+
+        A CRL in use can carry other CRLs of its CA in `set_aside`, and its `serials` then include
+        their revocations. The first part is the CRL in use, with only its own revocations. The CRLs
+        of `set_aside` follow.
+        """
         return (self._alone or self, *self.set_aside)
 
     @property
     def ders(self) -> list[bytes]:
-        """The DER encodings of this CRL and of the unused CRLs that are kept with it."""
+        """The DER encodings of this CRL and of the CA's other CRLs in `set_aside`."""
         return [part.der for part in self.parts]
 
     @property
     def latest(self) -> RevocationList:
-        """The CRL with the highest number, among this one and the unused CRLs kept with it."""
+        """The CRL with the highest number, among this one and those in `set_aside`."""
         return max(self.parts, key=lambda part: part.number)
 
     def joined(self, set_aside: Sequence[RevocationList]) -> RevocationList:
@@ -140,7 +145,7 @@ class RevocationList:
     def warning(self, now_ms: int, then: str | None = None) -> str | None:
         """Return a warning if the CRL expires soon or has expired, else None.
 
-        The warning ends with advice on what to do, which `then` replaces if given.
+        The warning ends with advice on what to do. Pass `then` to replace the default advice.
         """
         notice_ms = dates.crl_notice_ms(self.this_update_ms, self.next_update_ms)
         what = f"CRL {self.number}"
@@ -179,10 +184,11 @@ def _points(crl: x509.CertificateRevocationList) -> frozenset[str]:
 
 
 def _covers_all_clients(found: x509.ExtensionType) -> bool:
-    """Return whether the extension `found` is an issuing distribution point that is harmless.
+    """Return whether `found` is a scope extension that leaves the CRL valid for all clients.
 
-    Such an extension can restrict a CRL to some certificates or reasons. It is harmless if it only
-    names the CRL's address, or only excludes CAs' certificates.
+    The extension "issuing distribution point" can restrict a CRL to some certificates, or to some
+    reasons for revocation. It is harmless if it only names the CRL's address, or only excludes CAs'
+    certificates. For any other extension, the result is False.
     """
     return isinstance(found, x509.IssuingDistributionPoint) and not (
         found.only_contains_ca_certs
@@ -213,5 +219,9 @@ def _number(crl: x509.CertificateRevocationList) -> int:
 
 @lru_cache(maxsize=8)
 def crl_digest(der: bytes) -> bytes:
-    """Return a CRL's SHA-256, cached because every client polls and a CRL can be 4 MiB."""
+    """Return a CRL's SHA-256.
+
+    The result is cached, because a CRL can have 4 MiB, and every client regularly asks the broker
+    whether the CRL has changed.
+    """
     return sha256(der).digest()

@@ -26,12 +26,14 @@ from ciphermq.crypto.pki.crl import RevocationList
 def merge(
     used: Iterable[RevocationList], arrived: Iterable[RevocationList], now_ms: int
 ) -> tuple[RevocationList, ...]:
-    """Return the CRL to use for each CA, together with the unused CRLs that are kept with it.
+    """Choose the CRL to use for each CA, and return the chosen CRLs.
+
+    Each result carries, in `set_aside`, the CA's other CRLs that still matter.
 
     `used` are CRLs that have been in use on this machine, and `arrived` are any others. Both may
-    contain earlier results of this function. That is how a kept CRL that was dated in the future
-    comes into use once its date has come. If nothing changes for a CA, the result contains the same
-    object as `used`.
+    contain earlier results of this function, whose `set_aside` CRLs are then considered again. So a
+    CRL that was dated in the future comes into use once its date has come. If nothing changes for a
+    CA, its result is the same object that was passed in `used`.
     """
     used = list(used)
     lowest = {ca: max(crl.number for crl in crls) for ca, crls in _by_ca(used).items()}
@@ -56,9 +58,10 @@ def _merge_one(crls: Sequence[RevocationList], lowest: int, now_ms: int) -> Revo
 
 
 def revoking_more(in_use: RevocationList, others: Iterable[RevocationList]) -> list[RevocationList]:
-    """Return the CRLs in `others` that add revocations to `in_use`, newest first.
+    """Return the CRLs in `others` that revoke certificates which `in_use` doesn't.
 
-    Only CRLs from the same CA as `in_use` count, and only if their number is not lower.
+    Only CRLs from the same CA as `in_use` count, and only if their CRL number is at least that of
+    `in_use`. The newest comes first.
     """
     own = (crl for crl in others if crl.issuer_sha256 == in_use.issuer_sha256)
     return _adding_to(in_use, (crl for crl in own if crl.number >= in_use.number))

@@ -79,9 +79,9 @@ class Enrolment(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     def recovers(self, expired_ms: int) -> bool:
         """Return whether the last ``ca renew --recover`` covers a certificate with this expiry.
 
-        That command allows expired certificates to be renewed. It also covers certificates that
-        expire within a day after it has run. A client may have been unable to ask for a renewal
-        because the broker's certificate had expired, and its own certificate may expire before the
-        next scheduled ``ca renew``.
+        That command allows the renewal of all certificates that have expired, or that expire within
+        a day after it has run. The extra day is for clients that could not ask for a renewal
+        because the broker's own certificate had expired. Such a client's certificate may expire
+        before the next scheduled ``ca renew``.
         """
         return expired_ms <= self.recovered_ms + dates.DAY_MS

@@ -1,8 +1,8 @@
 """Handles certificates that a CA signed but has no record of, after a restore from a backup.
 
 The CA learns of these certificates from the broker, which is not trusted and could present any
-certificate. So the CA uses them only to revoke more, never to grant anything. It renews none of
-them until its operator has certified their key again.
+certificate. So the CA uses them only to find further certificates to revoke, and never to grant
+anything. It renews none of them until its operator has certified their key again.
 """
 
 from __future__ import annotations
@@ -26,9 +26,9 @@ def revoke_for_revoked_keys(
     `shown` are the certificates that the broker has presented.
     """
     shown, revoked = dict.fromkeys(shown), authority.revocation_list().serials
-    # A certificate may have been both issued and revoked after the backup was made. The restored CA
-    # then knows only its serial number, from the CRL. Store the certificate, so that the CA knows
-    # its key too.
+    # The CA may have been restored from a backup, and may have both issued and revoked a
+    # certificate after that backup was made. It then knows only the certificate's serial number,
+    # from the CRL. Store the certificate, so that its key counts as revoked too.
     unrecorded = revoked - authority.issued_serials()
     for each in shown:
         if each.serial_number in unrecorded and names.issued_by(each, authority.certificate):
@@ -40,8 +40,8 @@ def revoke_for_revoked_keys(
             continue
         own = issued_as(each)
         why = keys.find(own.name if own.is_client else None, each.public_key())
-        # Check the signature too. Otherwise a broker could get anybody revoked, by inventing a
-        # certificate with a revoked key and the victim's serial number.
+        # Check that this CA really signed the certificate. Otherwise a broker could get anybody
+        # revoked, by inventing a certificate with a revoked key and the victim's serial number.
         if why is not None and names.issued_by(each, authority.certificate):
             found.setdefault(why.reason, []).append(each)
     for reason, certificates in found.items():
@@ -71,11 +71,12 @@ def needing_renewal_by_hand(
 def may_have_been_renewed(
     authority: CaDirectory, certificates: Iterable[Issued], now_ms: int
 ) -> list[str]:
-    """Return the names of the clients and servers that may have a renewal unknown to the CA.
+    """Return the names of the clients and servers whose last renewal the CA may have lost.
 
-    If the CA was restored from a backup, it has no record of the renewals since that backup. So
-    this returns each holder of `certificates` whose last recorded certificate is due for renewal.
-    The CA can't tell whether it was restored, so the result is only a suspicion.
+    If the CA was restored from a backup, it has no record of the renewals since that backup. A
+    certificate that was renewed meanwhile then still looks due for renewal. So this returns each
+    holder of `certificates` whose last recorded certificate is due. The CA can't tell whether it
+    was restored, so the result is only a suspicion.
     """
     last = {name_of(each.certificate): each for each in certificates}
     return [

@@ -43,7 +43,7 @@ class Issued(NamedTuple):
 
     @property
     def only_connects(self) -> bool:
-        """Whether this is a client's second certificate, which is only for TLS."""
+        """Whether this is a client's TLS-only certificate, which can connect but not sign."""
         return self.is_client and names.only_connects(self.certificate)
 
     @property
@@ -131,8 +131,8 @@ class IssuedCertificates:
         text = certificate.public_bytes(Encoding.PEM)
         disk.write_file(self._directory / name, text, mode=disk.PUBLIC)
         self._register(_line_of(name, issued_as(certificate)))
-        # Write the newline before each line, not after it. If a crash leaves a line incomplete, the
-        # next line then still starts on its own.
+        # Append to the index, with each newline before its entry rather than after it. If a crash
+        # leaves an entry incomplete, the next entry then still starts on a new line.
         lines = b"".join(b"\n" + msgspec.json.encode(entry) for entry in self._unindexed)
         with suppress(OSError):
             descriptor = ownership.open_file(
@@ -147,9 +147,9 @@ class IssuedCertificates:
         """Reload the index if other processes have issued certificates since the last call."""
         # To detect a change, `_state` returns both the index's size and the directory's
         # modification time, because neither reveals every change. The index's size grows with each
-        # certificate that this release issues, even if they follow each other too quickly to change
-        # a modification time. Older releases don't write the index, but their certificates change
-        # the directory's modification time.
+        # certificate that this release issues, even if two certificates come too quickly for the
+        # modification time to differ. Older releases don't write the index, but their certificates
+        # change the directory's modification time.
         state = self._state()
         if state is not None and state == self._seen:
             return
@@ -167,7 +167,8 @@ class IssuedCertificates:
         if not has_line:
             self._unindexed.append(entry)
         number = entry.file.partition("-")[0]
-        if number.isdecimal():  # a file that somebody else has named may have no number
+        # a file that was added by hand may have no number in its name
+        if number.isdecimal():
             self._last = int(number)
 
     def _state(self) -> tuple[int, int] | None:

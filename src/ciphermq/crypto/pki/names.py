@@ -160,7 +160,11 @@ def derived(name: str) -> str:
 
 
 def _id_from_alternative_names(certificate: x509.Certificate) -> str | None:
-    """Return the client id from the alternative names, or None if the CN decides the id."""
+    """Return the client id that the certificate's subject alternative names give.
+
+    Return None if they give none, or if they don't matter because the subject has a valid client id
+    as its CN, or has several CNs.
+    """
     common = [str(each.value) for each in certificate.subject.get_attributes_for_oid(_CN)]
     if len(common) > 1 or (common and ids.is_client_id(common[0])):
         return None

@@ -49,7 +49,8 @@ def enrol_hosts(authority: CaDirectory, hosts: Iterable[str]) -> None:
 def enrol_client(authority: CaDirectory, name: str) -> None:
     """Switch on automatic renewal for a new client.
 
-    A client that already has an unrevoked certificate keeps the operator's setting.
+    If the client already has an unrevoked certificate, nothing changes, so that the operator's
+    choice for that client is kept.
     """
     if authority.newest(name) is None:
         authority.enrol(

@@ -25,8 +25,9 @@ from ciphermq.errors import AuthorityError, UsageError
 
 CRL_LIFETIME: Final = limits.CERTIFICATE_LIFETIME + 30 * limits.DAY  # limit
 """The minimum lifetime of a CRL, unless the operator sets another. It is 30 days longer than a
-certificate's lifetime, so a CRL outlives every certificate that is issued within 30 days after it.
-An unattended deployment therefore works as long as its certificates do.
+certificate's lifetime, so a CRL also outlives the certificates that the CA issues during the
+following 30 days. A deployment that nobody maintains therefore keeps working until its certificates
+expire.
 """
 
 

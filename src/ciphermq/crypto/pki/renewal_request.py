@@ -6,8 +6,8 @@
 
 A request contains its holder's certificate, followed by the holder's TLS-only certificate if there
 is one. It needs nothing else, because a renewal changes only dates and serial number. The request
-is signed with the key of the first certificate, so a thief of the TLS-only key can't keep renewing
-that key's certificate.
+is signed with the key of the first certificate, so somebody who steals only the TLS-only key can't
+request renewals.
 """
 
 from __future__ import annotations
@@ -34,10 +34,10 @@ for an answer makes a new request every hour.
 """
 
 EARLY_RENEWAL: Final = 15 * limits.DAY  # limit
-"""How long before its certificate expires a client asks for a renewal, if its CA accepts early
-requests. A program that runs only weekly can then ask in one run and get the answer in the next.
-The client asks sooner if the last third of the lifetime begins sooner, and never asks in the first
-half of the lifetime.
+"""If its CA accepts early requests, a client asks for a renewal when its certificate has this much
+time left. A program that runs only weekly can then ask in one run and get the answer in the next.
+If a third of the certificate's lifetime is longer than this, the client asks when that third is
+left. It never asks in the first half of the lifetime.
 """
 
 MAX_REQUEST: Final = 2 * limits.MAX_CHAIN + 256
@@ -208,9 +208,9 @@ def check_answer(
                 f"{dates.to_text(end_ms)}, and this machine's clock says {dates.to_text(now_ms)}"
             )
         verifier.check_not_revoked(new)
-    # 4. The answer is not a replay of an earlier one. The first certificate must be newer than the
-    # present one. The second, TLS-only certificate may equal the present one, because a crash may
-    # have interrupted a renewal after installing only that certificate.
+    # 4. The answer is not a replay of an earlier one. The offered signing certificate must be newer
+    # than the one in use. An offered TLS-only certificate may be the same as the one in use,
+    # because a crash may have interrupted a renewal after installing only that certificate.
     if not is_later(offered[0], present[0]) or is_later(present[-1], offered[-1]):
         raise CertificateError("the certificate is not newer than the one in use")
     return offered

@@ -37,7 +37,7 @@ class RenewalResult(StrEnum):
 
     RENEWED = "renewed"
     REPEATED = "repeated"
-    """The request was already answered, so the existing newer certificate is published again."""
+    """The CA has already renewed this certificate, so it publishes the existing renewal again."""
     NOT_ENROLLED = "not-enrolled"
     NOT_DUE = "not-due"
     FORGED = "forged"
@@ -85,8 +85,8 @@ def decide(authority: Authority, data: bytes, now_ms: int) -> RenewalOutcome:
     This function logs a renewal before it stores the new certificate. The caller logs all other
     outcomes.
     """
-    # Hold the CA's lock, so that two runs can't both renew a certificate, and no revocation can
-    # slip in unseen.
+    # Hold the CA's lock. Otherwise two runs of ``ca renew`` could both renew a certificate, or the
+    # certificate could be revoked between our check and its renewal.
     with authority.newest_crl():
         # 1. This CA issued the request's certificates, and the first one's key signed the request.
         try:
@@ -110,9 +110,9 @@ def decide(authority: Authority, data: bytes, now_ms: int) -> RenewalOutcome:
             renewed = tuple(authority.successor(each, now_ms) for each in newest)
             outcome = outcome._replace(certificates=renewed)
             log(authority, outcome, data, now_ms)
-            # Store the signing certificate, which is the first one, after the TLS-only certificate.
-            # If a crash comes in between, the signing certificate is still due for renewal, so the
-            # next run renews both.
+            # `renewed` has the signing certificate first, and then any TLS-only certificate. Store
+            # the signing certificate last. If we crash in between, it is then still due for
+            # renewal, so the next run renews both.
             for certificate in reversed(renewed):
                 authority.keep(certificate, now_ms)
         return outcome
@@ -121,9 +121,10 @@ def decide(authority: Authority, data: bytes, now_ms: int) -> RenewalOutcome:
 def is_known(certificate: x509.Certificate, history: Sequence[x509.Certificate]) -> bool:
     """Return whether the CA has a record of `certificate`, or of a later one for its holder.
 
-    `history` comes from `history_of`. A CA that was restored from a backup may have forgotten
-    `certificate`, and the operator then renews it by hand. The later certificate must count, so
-    that the holder can fetch it through the broker with a request that contains the forgotten one.
+    `history` comes from `history_of`. A CA that was restored from a backup may have no record of
+    `certificate`, and the operator then issues a later one by hand. The holder still has only
+    `certificate`, and uses it to ask for a renewal. That request must be accepted, so that the
+    holder gets the later certificate through the broker.
     """
     return any(each == certificate or is_later(each, certificate) for each in history)
 
@@ -188,9 +189,9 @@ def _revoked(
 ) -> str | None:
     """Return the serial number of a revoked certificate that forbids the renewal, or None.
 
-    A thief who has a key can request a renewal with any certificate for that key. So revoking one
-    of those certificates forbids the renewal of all. The exception is an older certificate that was
-    revoked merely as superseded.
+    A thief who has a key can request a renewal with any certificate for that key. So if one of
+    those certificates is revoked, none of them may be renewed. The exception is an older
+    certificate that was revoked with the reason "superseded".
     """
     own = issued_as(asked)
     if found := authority.revoked_keys().find(
@@ -210,8 +211,9 @@ def _revoked(
 def _is_replaced(authority: CaDirectory, newest: x509.Certificate) -> bool:
     own = issued_as(newest)
     if not own.is_client:
-        # A later certificate for the same host name doesn't replace a server's certificate, because
-        # several servers with different keys may share that name.
+        # A server's certificate never counts as replaced. A later certificate for the same host
+        # name may belong to another server, because several servers with different keys may share a
+        # name.
         return False
     kind = [one for one in authority.issued_to(own.name) if one.only_connects == own.only_connects]
     return kind[-1].certificate != newest
@@ -227,7 +229,10 @@ def _why_not_recovered(enrolment: Enrolment, end_ms: int, now_ms: int) -> str | 
 
 
 def history_of(authority: CaDirectory, certificate: x509.Certificate) -> list[x509.Certificate]:
-    """Return the CA's certificates with the same names, key and usages as this, oldest first."""
+    """Return the issued certificates with the same names, key and usages as `certificate`.
+
+    These are a certificate and its renewals. The oldest comes first.
+    """
     own, holder = issued_as(certificate), holder_of(certificate)
     return [
         each.certificate
@@ -243,8 +248,9 @@ def newest_of(
     """Return the certificate in `history` that its holder should be using now.
 
     `history` comes from `history_of`. The result is the unrevoked certificate that became valid
-    most recently. It need not be the last one issued, because the CA's clock may have been wrong
-    then. If every certificate is revoked or not valid yet, the last one issued is returned.
+    most recently. That need not be the last one issued, because the CA's clock may have been wrong
+    when it issued the last one. If every certificate is revoked or not valid yet, the last one
+    issued is returned.
     """
     revoked = authority.revocation_list().serials
     usable = [c for c in history if dates.has_begun(c, now_ms) and c.serial_number not in revoked]

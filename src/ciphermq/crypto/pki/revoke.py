@@ -85,7 +85,8 @@ def reason_named(name: str) -> x509.ReasonFlags:
 def standing(authority: CaDirectory) -> list[CertificateStatus]:
     """Return the status of every certificate that the CA has a record of, oldest first.
 
-    The list ends with the CRL's entries for certificates that the CA has no record of.
+    The CRL may also revoke serial numbers that the CA has no record of. Those are added at the end
+    of the list.
     """
     revoked = {entry.serial_number: entry for entry in authority.revocations()}
     found = []

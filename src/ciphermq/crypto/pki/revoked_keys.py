@@ -21,9 +21,9 @@ from ciphermq.crypto.pki.issued import Issued, IssuedCertificates, issued_as
 from ciphermq.errors import AuthorityError
 
 _UNRECORDED: Final = "revoked"
-"""The CA's subdirectory for revoked certificates that it has no record of in ``issued/``, for
-example after a restore from a backup. They are not added to ``issued/``, because there each would
-count as its holder's newest certificate.
+"""The name of the CA's subdirectory for revoked certificates that are missing from ``issued/``, for
+example after a restore from a backup. They are not added to ``issued/``, because a certificate that
+is added there counts as its holder's newest one.
 """
 
 

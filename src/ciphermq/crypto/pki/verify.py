@@ -106,8 +106,8 @@ class ChainVerifier:
         self.dedicated = dedicated
         if dedicated and any(map(profiles.is_own_ca, self.authorities)):
             # With `dedicated`, a certificate's key usage is not checked and the CRL is optional.
-            # That is unsafe for a CA that CipherMQ has made: its TLS-only certificates could then
-            # sign batches, and a broker could withhold its CRL for ever.
+            # That is unsafe for a CA that CipherMQ has made. Certificates that it has issued only
+            # for TLS could then sign batches, and a broker could withhold the CA's CRL for ever.
             raise CertificateError(
                 "dedicated_issuer is for CAs such as cert-manager's, but a CA that `ciphermq init` "
                 "made is trusted here: remove the setting, or that CA from ca.crt"
@@ -132,10 +132,10 @@ class ChainVerifier:
         return any(crl.grace_days is not None for crl in self.revocation_lists)
 
     def check_not_older(self, before: ChainVerifier) -> None:
-        """Raise `RevocationListStale` if replacing the verifier `before` would roll back a CRL.
+        """Raise `RevocationListStale` if this verifier has older CRLs than the verifier `before`.
 
-        That happens if both verifiers trust a CA, and this verifier has an older CRL of that CA or
-        none.
+        Call this before replacing `before` with this verifier. The check fails if both trust a CA,
+        `before` has a CRL of that CA, and this verifier has an older one or none.
         """
         for issuer, old in before._crls.items():
             new = self._crls.get(issuer)
@@ -213,8 +213,8 @@ class ChainVerifier:
     def resume(self, used: Iterable[RevocationList], now_ms: int) -> None:
         """Restore the CRLs that were in use earlier, for example before a restart.
 
-        This verifier's current CRLs are then merged into the `used` CRLs, as if they had just
-        arrived.
+        The `used` CRLs become the starting point. The CRLs that this verifier has now are then
+        treated as new arrivals, so they can't replace a `used` CRL that has a higher number.
         """
         old, aside = self._of_trusted_cas(used)
         self._update(lambda own: crl_merge.merge(old, [*aside, *own], now_ms))
@@ -222,12 +222,11 @@ class ChainVerifier:
     def _of_trusted_cas(
         self, crls: Iterable[RevocationList]
     ) -> tuple[list[RevocationList], list[RevocationList]]:
-        """Return those of `crls` that this verifier's CAs have signed, as two lists.
+        """Return those of `crls` that this verifier's CAs have signed, and any detached extras.
 
-        The first list has the CRLs themselves. A CRL can carry further, unused CRLs of its CA
-        (`RevocationList.set_aside`). It loses them if it has to be parsed again, which happens if
-        it was verified with another copy of the CA's certificate. The second list has the unused
-        CRLs that would be lost in this way.
+        A CRL that was verified with a different copy of its CA's certificate has to be parsed
+        again. That detaches the CA's other CRLs, which it carried in `RevocationList.set_aside`. So
+        the result has two lists: the CRLs themselves, and the CRLs that were detached from them.
         """
         found, aside = [], []
         for crl in crls:
@@ -253,7 +252,7 @@ class ChainVerifier:
                 return True
 
     def copy(self) -> ChainVerifier:
-        """Return a verifier with the same CAs and CRLs, whose CRLs change separately."""
+        """Return an independent verifier that starts with the same CAs and CRLs."""
         encoding = serialization.Encoding.DER
         ders = [each.public_bytes(encoding) for each in self.authorities]
         other = ChainVerifier(ders, dedicated=self.dedicated)
@@ -375,8 +374,8 @@ def _only_certificate(chain: Sequence[bytes]) -> bytes:
 def _nearest_valid_time(certificate: x509.Certificate, at_ms: int) -> datetime:
     """Return the time nearest to `at_ms` at which the certificate is valid.
 
-    The certificate's path is verified at that time. `check_signer` then checks `at_ms` itself
-    against the certificate's dates.
+    The path to the CA is verified as of that time, so that the certificate's own dates can't fail
+    that check. `check_signer` compares those dates with `at_ms` separately.
     """
     earliest, latest = certificate.not_valid_before_utc, certificate.not_valid_after_utc
     return max(earliest, min(latest, dates.from_ms(at_ms)))

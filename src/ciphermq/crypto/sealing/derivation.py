@@ -16,9 +16,9 @@ COMMIT_LABEL: Final = b"CipherMQ/2 commit\0"
 WRAP_LABEL: Final = b"CipherMQ/2 wrap\0"
 SIGNATURE_LABEL: Final = b"\x20" * 64 + b"CipherMQ/2 batch\0"
 AMQP_KEY_LABEL: Final = b"\x20" * 64 + b"CipherMQ/2 amqp key\0"
-"""The prefix of the signed bytes in a batch that carries an encryption key for sealed AMQP
-messages. It differs from the prefix of ordinary batches, so that such a batch can't pass for a
-message, nor a message for such a key.
+"""The prefix of the signed bytes in a batch that carries an encryption key instead of messages.
+Such keys encrypt the messages that applications send over AMQP. The prefix differs from that of
+ordinary batches, so that neither kind of batch can be passed off as the other.
 """
 BODY_NONCE: Final = bytes(12)
 """The body's AES-GCM nonce. It can be zero because each body has a key of its own."""

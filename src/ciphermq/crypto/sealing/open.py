@@ -39,8 +39,8 @@ class OpenedBatch(msgspec.Struct, frozen=True):
     digest: bytes
     """A 32-byte hash that only identical batches share.
 
-    A faulty sender could give two different batches the same id. This hash tells such a batch from
-    a redelivery.
+    A faulty sender could give two different batches the same id. This hash distinguishes the second
+    of those batches from a redelivery of the first.
     """
     receiver: str = ""
     """The name of the client or group for which the batch was opened."""
@@ -67,8 +67,8 @@ class SessionKeys:
         self._lifetime = lifetime
         self._clock = from_source(clock)
         self._keys: Guarded[bytes, tuple[float, bytes]] = Guarded()
-        """For each cache key, the time at which it was added and its session key. The oldest comes
-        first.
+        """Maps the name under which each session key is cached to the time when it was added, and
+        the session key itself. The oldest entry comes first.
         """
 
     def get(self, name: bytes) -> bytes | None:
@@ -121,9 +121,10 @@ class VerifiedBatch:
         return session_keys.get(self._name)
 
     def blocks(self, keyring: Keyring) -> bool:
-        """Return whether `unwrap` would wait for a device if the session key is not cached.
+        """Return whether decrypting this batch's session key would wait for a hardware token.
 
-        Raises `KeyMissing` if the keyring lacks the batch's key.
+        The cache of session keys is not considered. Raises `KeyMissing` if the keyring lacks the
+        batch's key.
         """
         return keyring.find(self._ref.key_id).blocking
 

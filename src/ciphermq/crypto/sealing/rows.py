@@ -69,7 +69,11 @@ class RowClaims(NamedTuple):
 
 
 class RowKey:
-    """An AES key (data key) that encrypts Outbox rows, with the sealed batch that stores it."""
+    """The AES key that encrypts rows of an Outbox.
+
+    The key is stored as a sealed batch, which the client has signed and encrypted for itself. This
+    object has both the key and that batch.
+    """
 
     def __init__(self, secret: bytes, sealed: bytes, made_with: tuple[bytes, bytes]) -> None:
         """Wrap a decrypted key. Callers should use `make` or `open` instead.
@@ -110,9 +114,10 @@ class RowKey:
         Raises `RowForged` if another client has made the key. Otherwise raises the same errors as
         `open_batch`.
         """
-        # The key may have been made while the clock was ahead. It is still the client's own key, so
-        # accept a date in the future by passing that date as `published_ms`. The certificate must
-        # still be valid at that date, and must not be revoked now.
+        # The row key may have been made while the clock was ahead, so its batch may be dated in the
+        # future. It is still the client's own key, so accept that date by passing it as
+        # `published_ms`. The client's certificate must still be valid at that date, and must not be
+        # revoked now.
         batch = verify_batch(
             sealed,
             receiver=name,

@@ -22,10 +22,10 @@ from ciphermq.protocol.message import OutgoingMessage
 from ciphermq.protocol.suites import SESSION_KEY_SIZE, Suite
 
 ENCAPSULATION_LIFETIME: Final = 10.0  # limit
-"""After sealing a batch, a sender can precompute the key encapsulation (KEM) for the next batch.
-This is how long that precomputed secret may be used. An attacker who copies the sender's memory
-gets the secret, but the limit means that it opens no batch that is sealed more than this long after
-the copy.
+"""How long a precomputed key encapsulation (KEM) may be used. After sealing a batch, a sender can
+precompute the encapsulation for its next batch. An attacker who copies the sender's memory gets
+that encapsulation's secret. Because of this limit, the secret can't open a batch that is sealed
+more than this long after the theft.
 """
 
 

@@ -123,9 +123,9 @@ def load(path: str) -> Any:
             "cards, softhsm2 for SoftHSM), or name another"
         )
     own = _own_instance(path)
-    # `own` was loaded from an in-memory copy of the module's file. Some modules look for support
-    # files in their own directory, and the copy can't find those, so it shows no slots. In that
-    # case, try the original file.
+    # `own` is our separate instance of the module, loaded from an in-memory copy of its file. Some
+    # modules look for support files in their own directory. The copy can't find those, and then
+    # shows no slots. In that case, go on and load the original file.
     if own is not None and _shows_slots(own):
         return own
     _finalise_inherited(path)
@@ -175,7 +175,10 @@ def _shows_slots(module: Any) -> bool:
 
 
 def initialise(module: Any, path: str) -> None:
-    """Initialise the module unless it already is. An earlier attempt may have failed."""
+    """Initialise the PKCS#11 module, unless it is already initialised.
+
+    A loaded module may not be, for example if an earlier attempt has failed.
+    """
     if not module.initialized:
         with explained(f"the module {path}"):
             module.initialize()
@@ -199,8 +202,8 @@ _loaded: dict[str, tuple[int, Any]] = {}
 
 Maps a module's path to the id of the process that loaded it, and the module itself.
 
-The dict has no lock, because a forked child could inherit the lock while another thread holds it.
-No lock is needed, because only one thread sets each key.
+The dict needs no lock, because only one thread sets each key. A lock would even be harmful: a
+forked child could inherit it while another thread holds it.
 """
 
 

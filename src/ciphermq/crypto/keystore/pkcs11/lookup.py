@@ -78,11 +78,14 @@ def _search(
     expected: Collection[ExpectedKey],
     enough: Callable[[list[Found]], object] | None = None,
 ) -> list[Found]:
-    """List the module's tokens, and look for the `expected` keys on those that `named` accepts.
+    """List a PKCS#11 module's tokens, and check which of them show the `expected` keys.
 
-    Some modules notice a newly connected token only when they are reinitialised, but reinitialising
-    ends all sessions. To avoid that, pass the function `enough`. It gets the tokens that the module
-    already knows, and if it returns true, the module is not reinitialised.
+    Only the tokens whose address passes the filter `named` are checked for the keys.
+
+    Some modules notice a newly connected token only when they are reinitialised, so this function
+    normally does that. But reinitialising ends all sessions. To avoid it, pass the function
+    `enough`. It gets the tokens that the module already knows, and if it returns true, the module
+    is not reinitialised.
     """
 
     def judged(token: Any) -> Found:
@@ -293,13 +296,13 @@ def _search_modules(
     named: Callable[[TokenAddress], bool],
     expected: Collection[ExpectedKey],
 ) -> tuple[list[Found], list[str]]:
-    """Return the tokens of `module` or of all installed modules, and notes for an error message.
+    """Return the tokens of `module`, or of all installed modules if `module` is None.
 
-    The notes say why modules could not be read. A `TokenError` is raised only if every module fails
-    with one.
+    Also return the reasons why any modules could not be read, for use in an error message. A
+    `TokenError` is raised only if every module fails with one.
 
     Modules cache their list of tokens, and SoftHSM even caches the PIN. So each module is
-    reinitialised, and a long-running program sees what a new process would see.
+    reinitialised first. Otherwise a long-running program would see outdated information.
     """
     paths = [module] if module is not None else library.known()
     if not paths:

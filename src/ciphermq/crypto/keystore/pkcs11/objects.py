@@ -64,7 +64,10 @@ def of_public_object(key: Any, name: str) -> PublicKey:
 
 
 def of_certificates(certificates: Iterable[Any]) -> PublicKey | None:
-    """Return the public key in `certificates`, or None if they have none or disagree."""
+    """Return the public key that a token's certificate objects contain.
+
+    Return None if they contain no usable key, or several different ones.
+    """
     found: list[PublicKey] = []
     for each in certificates:
         try:

@@ -2,9 +2,9 @@
 
 Some keys need the PIN for each use (CKA_ALWAYS_AUTHENTICATE), such as the key in a YubiKey's slot
 9c and the signature keys of OpenPGP cards and identity cards. The methods below take that PIN as
-`pin`. Signing and decrypting have an initial step, after which the PIN is sent. ECDH is a single
-call, and PKCS#11 does not say when its PIN is due. So ECDH is first tried without the PIN, and if
-the token refuses, the PIN is sent just before a second call.
+`pin`. In PKCS#11, signing and decrypting take two calls, and the PIN is sent between them. ECDH is
+a single call, and PKCS#11 does not say when its PIN is due. So ECDH is first tried without the PIN,
+and if the token refuses, the PIN is sent just before a second call.
 """
 
 from __future__ import annotations

@@ -113,7 +113,7 @@ class ModuleThread:
 
     @property
     def is_initialised(self) -> bool:
-        """Whether the module is loaded and initialised. Read in the module's thread only."""
+        """Whether the module is loaded and initialised. Only the module's thread may ask this."""
         return self._module is not None and self._module.initialized
 
     def reinitialise(self) -> None:
@@ -142,7 +142,7 @@ _module_threads: Guarded[tuple[int, str], ModuleThread] = Guarded[
 ]().kept_at_forks()
 """The thread of each module, by process id and module path. A forked child keeps its parent's
 entries, although it doesn't use them. If it dropped them, garbage collection would finalise the
-parent's module.
+module instances that it has inherited.
 """
 
 
@@ -244,9 +244,10 @@ class TokenSession:
             return found or [key for key in map(objects.of_private_object, private) if key]
 
     def certified_keys(self, key_id: bytes) -> list[PublicKey]:
-        """Return the public keys in the certificates with this id.
+        """Return the public key of each certificate that the token stores under this id.
 
-        A certificate may be left over from an earlier key that had the same id.
+        These need not match the token's private key, because a certificate may be left over from an
+        earlier key that had the same id.
         """
         with self.calling("read"):
             certificates = self._find(ObjectClass.CERTIFICATE, key_id)

@@ -74,8 +74,8 @@ class Token:
         self.on_serial: Callable[[str], None] | None = None
         """A callback that gets the token's serial number when `check_private` first succeeds."""
         self._session_address: TokenAddress | None = None
-        """The label and serial number of the device on which the last session was opened. If there
-        is a PIN, that device has accepted it.
+        """The label and serial number of the device on which the last session was opened. If this
+        object has a PIN, that device has accepted the PIN.
         """
 
     def expect(self, key: lookup.ExpectedKey, serial: str = "") -> None:
@@ -163,7 +163,7 @@ class Token:
         *,
         pin_first: bool = True,
     ) -> bytes:
-        """Call `use` with the key, and with the PIN if the key needs it for each use.
+        """Call `use` with a private key, and pass it the PIN if the key needs that every time.
 
         If the key's attributes say that it needs the PIN, and `pin_first` is set, the first call
         gets the PIN. Otherwise the first call is made without it. But not every token marks the
