@@ -198,8 +198,9 @@ class ServiceRunner:
             monitor.relay = made = client.relay(OutboxBase(outbox), standby=True)
             await made.run_without_signals()
 
-        # The relay already retries on new connections, to the database and to the broker, before it
-        # raises an error. So `retrying` need not try once more to confirm that error.
+        # `confirms` would make `retrying` try once more after an error that looks permanent. The
+        # relay doesn't need that: before it raises an error, it has already retried on new
+        # connections to the database and the broker.
         relaying = retrying("its Outbox", relay, also=BROKER_LOGIN, confirms=False)
         stack.push_async_callback(_cancel, self._spawn(relaying))
         tasks = {worker: self._spawn(worker.run(client)) for worker in self._workers}

@@ -43,13 +43,14 @@ other keys can overtake those that wait behind a slow call.
 """
 
 SERVICE_BACKOFF_PREFETCH: Final = 16_384  # limit
-"""The smallest prefetch of a service's handler with a `key` and a `backoff`. While a failed message
-waits for its retry, which can take hours, all later messages with the same key wait in the worker.
+"""The smallest prefetch of a service's handler with a `key` and a `backoff`. It is large because a
+failed message can wait hours for its retry, and all later messages with the same key take up
+prefetch meanwhile.
 """
 
 _ALL_HUNG: Final = 2
-"""The service ends if a handler is running as many calls as its `concurrency` allows, and all of
-them have taken this many times their timeout.
+"""A multiple of the handler's timeout. The service ends if a handler is running as many calls as
+its `concurrency` allows, and each of those calls has run for this long.
 """
 _ONE_HUNG: Final = 5
 """The service ends if any one call has run for this many times its timeout. Such a call keeps every
@@ -116,9 +117,10 @@ class QueueWorker:
         if self._caller.waits_for_database(has_calls=has_calls):
             return f"the handler of {queue} is paused for its database"
         is_subscribed = receiver.source.consuming or receiver.source.feed.standby
-        # The Inbox keeps each sender's sequence numbers, in order to detect missing messages. The
-        # worker is ready only once the receiver has recorded them. Then any backup of a ready
-        # service has those numbers, and a restore from it can detect the messages that were lost.
+        # To detect missing messages, the Inbox stores the sequence numbers seen from each sender.
+        # The worker counts as ready only once the receiver has loaded or created that record. So
+        # every backup of a ready service's database contains the record, and the service can tell
+        # which messages are missing after such a backup is restored.
         if not (is_subscribed and receiver.has_checked_for_gaps):
             return f"the service doesn't consume from {queue}"
         return None
@@ -253,9 +255,9 @@ class QueueWorker:
     ) -> Any:
         """Create the receiver and run it. For an async client, return the coroutine to await."""
         handler = self.handler
-        # The receiver would refuse an oversized message without returning a receipt, and its sender
-        # would keep resending it. So the receiver accepts anything that an Outbox can send, and the
-        # handler's `max_size` is applied later, in the call.
+        # If the receiver itself refused an oversized message, it would return no receipt, and the
+        # sender would keep resending the message. So we let the receiver accept anything that an
+        # Outbox can send, and apply the handler's `max_size` later, in the call.
         largest = max(handler.max_size, SERVICE_MAX_SIZE)
         receiver = self._receiver = client.receiver(
             handler.queue,
