@@ -317,9 +317,10 @@ class ClientContext:
         return SelfRenewal(self.identity)
 
     def _must_renew_expired(self) -> bool:
-        """Return whether the certificate has expired, but can be renewed automatically.
+        """Return whether the certificate has expired, and the client should ask for a new one.
 
-        That is so if the CA renews on request, and has not revoked the certificate.
+        That is so if the CA renews on request, and has not revoked the certificate. The CA may
+        still refuse, for example because its grace period has ended.
         """
         if not self.identity.verifier.renews or not self.renewal.has_expired():
             return False

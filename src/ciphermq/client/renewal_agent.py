@@ -115,9 +115,9 @@ async def run_once(
     are faulty.
     """
     servers = split_url(url)
-    # `recovered_ms` is the time of the last run with `recover`. Certificates that expired before
-    # that time may still be renewed. A time in the future would allow that for every certificate
-    # that expires until then, so we reset such a time to now.
+    # `recovered_ms` is the time of the last run with `recover`. Certificates that expired up to a
+    # day after that time may be renewed during their grace period. A time in the future would allow
+    # that for every certificate that expires until then, so we reset such a time to now.
     if recover or authority.enrolment.recovered_ms > now_ms():
         authority.enrol(lambda old: msgspec.structs.replace(old, recovered_ms=now_ms()))
     run = RenewalRun(authority.issue_crl(now_ms=now_ms()))

@@ -141,8 +141,8 @@ class Evidence(NamedTuple):
     """What the receipts so far show about whether a route's messages were lost."""
 
     reached_ms: int
-    """The time of the newest batch for which the receiver has sent a receipt. A message that was
-    sent earlier and has no receipt was probably lost.
+    """The time of the newest batch whose receipt arrived at least `resend_after` ago. A message
+    that was sent earlier and still has no receipt was probably lost.
     """
     silent: bool
     """Whether the receiver has sent no useful receipt for a while."""

@@ -257,8 +257,8 @@ class PayloadSender:
                     "beginning",
                     queue=queue,
                 )
-        # The broker has just told us how many chunks it has. Its answer to the DECLARE below also
-        # confirms that those chunks are on disk.
+        # For a resumed upload, the broker has just told us how many chunks it has. Its answer to
+        # the DECLARE below also confirms that those chunks are on disk.
         to = self._route
         # The DECLARE names the route of the payload's final message, so that the broker checks it
         # before the upload. Leave the route out if an earlier process may already have sent that

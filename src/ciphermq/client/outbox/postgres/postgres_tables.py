@@ -3,7 +3,8 @@
 Applications' transactions only insert, and the only unique indexes that they touch are on a
 sequence or a random id. So they never wait for each other or for the relay. The price is that a
 route (a destination) or a row encryption key appears twice if two transactions store it at the same
-time.
+time. The exception is `add_many` with a `source`, which updates that source's position. So two
+transactions with the same source do wait for each other.
 
 The lease is a row, because a pooler in transaction mode doesn't preserve session locks. The lease's
 expiry only decides when another relay may take over. A fencing counter keeps two relays apart: each

@@ -550,10 +550,10 @@ def _drop_sealed(row: SealedRow) -> Operation[None]:
 
 
 def _skip_to(route: int, first: int) -> Operation[None]:
-    """Advance a route's sequence numbering to `first`.
+    """Record a route's unused sequence numbers below `first` as dropped.
 
-    The skipped numbers are recorded as dropped, so that no later batch tells the receiver that the
-    broker has confirmed them.
+    No later batch then tells the receiver that the broker has confirmed those numbers. The route's
+    next number is not advanced here, but when the batch is stored.
     """
     found = yield Sql(
         "SELECT since, dropped, next_number FROM ciphermq_outbox_stream"

@@ -52,7 +52,8 @@ an uncommitted transaction may have rows that are encrypted with it.
 _SEARCH_PAUSE: Final = 10
 """The relay skips the rows of other identities. No index leaves those rows out, so searching past
 them can be slow. If a search finds only such rows on a route, the relay pauses before it searches
-that route again. The pause is the search's duration multiplied by this number.
+that route again. The time from the start of one search to the next is at least the search's
+duration multiplied by this number.
 """
 
 _COLUMNS: Final = (
