@@ -129,7 +129,10 @@ def _is_stepped(frame: FrameType) -> bool:
 
 
 def _is_in_debugger(frame: FrameType) -> bool:
-    """Return whether `frame`, whose function is named like a debugger's, really is a debugger's."""
+    """Return whether `frame` really runs in a debugger.
+
+    The function's name is not enough, because the application may have a function of that name.
+    """
     caller = frame.f_back
     module = "" if caller is None else str(caller.f_globals.get("__name__"))
     return module == "bdb" or "pydevd" in module or "pydevd" in frame.f_code.co_filename

@@ -88,8 +88,9 @@ def fetch_secret(command: str, setting: str) -> str:
     if secret is None:
         raise _failure(setting, "printed something that is not UTF-8 text", None)
     if not secret:
-        # The command may be a pipeline, which has the exit status of its last program. So a failure
-        # earlier in the pipeline usually shows only as empty output.
+        # Look for a cause in standard error, although the command has succeeded. A pipeline has the
+        # exit status of its last program, so a failure earlier in it usually shows only as empty
+        # output.
         raise _failure(setting, "printed no secret", _cause(complaints))
     if len(textfile.decode(output).strip().split("\n")) > 1:
         from ciphermq._common.telemetry import get_logger

@@ -210,8 +210,8 @@ NACK_BACKOFF_MAX: Final = 60.0
 """Maximum redelivery delay."""
 
 BLAMED_DELIVERIES: Final = 32
-"""When a consumer crashes, this many of its oldest unacked deliveries are suspected of having
-caused the crash.
+"""When a consumer crashes, one of its messages may have caused the crash. The broker counts the
+crash against this many of the consumer's oldest unacked deliveries.
 """
 
 MAX_REQUEUE_DELAY: Final = 1 * DAY
@@ -416,8 +416,8 @@ ACK_INTERVAL: Final = 1.0
 ACK_LINGER: Final = 0.02
 """How long a busy receiver delays an ack, to send it together with the next acks. A receiver is
 busy if it has more batches in flight, or if batches arrive less than this time apart. The broker
-delays its answer to the ack in the same way. Both delays save CPU time, because each separate frame
-would wake the other side.
+delays its confirmation of the ack in the same way. Both delays save CPU time, because the other
+side has to wake up for every frame that is sent separately.
 """
 
 ACK_RENEWAL: Final = 60.0

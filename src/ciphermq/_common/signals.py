@@ -137,7 +137,7 @@ def handling_then_ignoring(number: int, callback: Callable[[], object]) -> Itera
         loop.call_soon_threadsafe(call)
 
     def call() -> None:
-        # The `with` block may have ended between the signal and this call.
+        # The signal's callback must not run if the `with` block has ended since the signal arrived.
         if signal.getsignal(number) is handle:
             callback()
 

@@ -151,7 +151,7 @@ def toml_slip(text: str, error: Exception) -> str:
 def with_home(path: Path) -> Path:
     """Expand ``~`` in a path from an option or an environment variable.
 
-    A shell doesn't always do that. A path that exists as it is written is returned unchanged.
+    The shell may not have expanded it. A path that exists as it is written is returned unchanged.
     """
     return path if path.exists() else _expanded(str(path))
 

@@ -158,7 +158,8 @@ def verify(
     # 6. The certificate's key is the one that this sender has remembered (pinned) for the client.
     # The CA may certify a new key for the client, but senders must notice the change.
     check_pin(verified.client, verified.certificate_key_sha256, pinned_key_sha256)
-    # 7. The record is not older than one seen before. An old record's private key may have leaked.
+    # 7. The record is not older than one that this sender has seen before. An old record must be
+    # refused because its private key may have leaked.
     check_version(verified, highest_version)
     return verified
 

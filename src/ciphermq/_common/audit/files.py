@@ -115,7 +115,7 @@ class TrailFiles:
         """Check whether the trail has lost entries since this process last wrote, and report that.
 
         That happens when another program rotates, empties or removes the newest file. `known` is
-        where the trail ended after that write, and `found` is where it ends now.
+        where the trail ended after our last write, and `found` is where it ends now.
         """
         if known is not None and (found is None or found.number < known.number):
             details = {"file": known.path.name, "last": known.number, "hash": known.hash}

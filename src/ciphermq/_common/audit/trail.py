@@ -35,8 +35,8 @@ AUDIT_RETRY: Final = 5.0  # limit
 
 AUDIT_BURST: Final = 60  # limit
 """How many audit entries a client can cause at once, before it is limited to one entry a minute.
-All unauthenticated peers share one such limit. One entry a minute adds at most 1 MB a day to the
-trail, for each kind of event.
+All unauthenticated peers share one such limit. At that rate, each kind of event from one client
+adds at most 1 MB a day to the trail.
 """
 
 AUDIT_SOURCES: Final = 1000  # limit

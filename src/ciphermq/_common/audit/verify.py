@@ -38,7 +38,9 @@ class Verdict(msgspec.Struct, kw_only=True):
     until: str = ""
     problems: list[str] = []
     proved: int = 0
-    """The number of the last entry whose hash matches one that a client has stored, or 0."""
+    """The number of the last entry whose hash matches a hash that a client has stored, or 0 if
+    there is none. That match proves that the trail is unchanged up to this entry.
+    """
     removed_by: int = 0
     """If the trail's oldest files have been removed, the number of the entry that records their
     removal. Otherwise 0.

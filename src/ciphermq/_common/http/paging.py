@@ -17,7 +17,9 @@ from ciphermq._common import limits
 from ciphermq._common.http.views import Column, Kind, Paging, Table
 
 _SLICE: Final = 1000
-"""Rows that are sorted between two iterations of the event loop: about a millisecond's work."""
+"""How many rows of a table are sorted before the event loop may run other work. That takes about a
+millisecond.
+"""
 
 _T = TypeVar("_T")
 

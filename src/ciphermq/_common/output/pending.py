@@ -49,7 +49,10 @@ def read_chunks(descriptor: int, start: int, offset: int) -> Iterator[bytes]:
 
 
 class PendingWrite(NamedTuple):
-    """The position and checksums of a write to an output file, while its messages are unacked."""
+    """The record from which a write to an output file can be undone: position and checksums.
+
+    It is kept for as long as the written messages are unacked.
+    """
 
     inode: int
     offset: int

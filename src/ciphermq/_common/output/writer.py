@@ -100,8 +100,9 @@ class FileWriter:
             if self._pending is not None and (write := self._pending.load()) is not None:
                 self._remove_pending(self._file, write, keep_complete=keep_complete)
                 if (renamed := self._renamed_file(write.inode)) is not None:
-                    # The file was renamed after the interrupted write, so undo the write there.
-                    # Skip that if the file is read-only by now, or locked by another receiver.
+                    # The file was renamed after the interrupted write, for example by log rotation.
+                    # So undo the write in the renamed file, unless that is read-only by now or
+                    # locked by another receiver.
                     with (
                         suppress(PermissionError, BlockingIOError),
                         closing(_OpenFile(renamed)) as file,

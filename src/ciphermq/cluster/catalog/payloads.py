@@ -381,7 +381,7 @@ class PostgresPayloads:
     # --- clean-up -----------------------------------------------------------------------------
 
     async def abandon(self, before_ms: int) -> list[SharedPayload]:
-        """Delete the unfinished payloads that have received no chunk since `before_ms`.
+        """Delete the unfinished payloads whose senders have been inactive since `before_ms`.
 
         A payload is kept if its final message (the manifest) may be in a queue, even though the
         sender got no confirm for that message.

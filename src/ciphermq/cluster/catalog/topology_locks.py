@@ -4,12 +4,11 @@ The locks keep one server from recreating in RabbitMQ what another server is del
 declares an object in RabbitMQ while it holds the lock on the object's row. That is safe with both
 ways of deleting:
 
-A queue is deleted in RabbitMQ under the same lock, so the deletion and the declaration can't
-overlap.
-
-For an exchange or a binding, the row is removed first, and the object in RabbitMQ afterwards.
-Servers of earlier releases delete queues in this way too. If the row is already gone, nothing is
-declared. Otherwise the row's removal waits for the lock, and the deletion follows the declaration.
+- A queue is deleted in RabbitMQ under the same lock, so the deletion and the declaration can't
+  overlap.
+- For an exchange or a binding, the row is removed first, and the object in RabbitMQ afterwards.
+  Servers of earlier releases delete queues in this way too. If the row is already gone, nothing is
+  declared. Otherwise the row's removal waits for the lock, so the deletion comes second.
 """
 
 from __future__ import annotations

@@ -287,8 +287,8 @@ class ClusterConnection:
         while isinstance(error.__cause__, OSError):
             error = error.__cause__
         said = str(error)
-        # aiormq only says that the virtual host was not opened, and drops RabbitMQ's reason. So
-        # name both possible causes.
+        # If RabbitMQ refuses the virtual host, aiormq reports only that, and drops RabbitMQ's
+        # reason. So our message names both possible causes.
         if "vhost" in said or "Connection.OpenOk" in said:
             return (
                 f"the virtual host {options.vhost!r} is missing there, or the user "

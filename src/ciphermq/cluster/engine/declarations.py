@@ -100,9 +100,9 @@ def has_limit(spec: QueueSpec) -> bool:
 
 
 def exceeded(spec: QueueSpec) -> list[str]:
-    """Return the names of a queue's limits that an update has raised above the declared values.
+    """Return the names of the limits that an update has set higher than the queue's declaration.
 
-    RabbitMQ still enforces the declared values.
+    Such an update has no effect in RabbitMQ, which goes on enforcing the declared values.
     """
     declared = spec.declared or spec
     return [

@@ -301,9 +301,9 @@ class ClientIngress:
 
 
 def _route_of(header: Header) -> str:
-    """Return a placeholder for a batch's queue names, for use until they have been looked up.
+    """Return a placeholder that stands for a batch's queues until they have been looked up.
 
-    No real queue can have the placeholder as its name.
+    It consists of the batch's exchange and routing key, and can't be the name of a real queue.
     """
     return f"{header.exchange}\0{header.routing_key}"
 

@@ -10,9 +10,10 @@ the messages from one channel to one queue in the order of publishing. So these 
   the next.
 
 `ArrivalOrder` keeps the order when a node returns after a crash. For a while, RabbitMQ then
-believes that the node's former consumers are alive. It assigns batches to them, and later batches
-to the current consumer. So a reader that has lost its node reorders the batches: each batch names
-its sender's previous batch, and waits until that batch has arrived.
+believes that the consumers that were connected to that node are alive. It assigns some batches to
+those dead consumers, so later batches reach the live consumer first. So a reader that has lost its
+node reorders the batches. Each batch names its sender's previous batch, and is held back until that
+batch has arrived.
 """
 
 from __future__ import annotations
@@ -134,8 +135,8 @@ class ArrivalOrder(Generic[T]):
         self._held: dict[str, list[_Held[T]]] = {}
         """The held-back batches, by the id of the batch that each waits for."""
         self._older_arrived_at: dict[str, float] = {}
-        """For each sender that has held-back batches, when one of its older batches last arrived.
-        Such an arrival restarts the wait for the held-back batches, see `since`.
+        """For each sender with held-back batches, the last time at which a batch arrived that is
+        older than one of them. Each such arrival restarts their timeout (see `since`).
         """
         self.watched = False
         """Whether a timer is running that releases the held-back batches if they wait too long."""
@@ -196,7 +197,7 @@ class ArrivalOrder(Generic[T]):
         A batch whose predecessor is also held back comes after that predecessor.
         """
         here = set(self.held())
-        # Start with the batches whose predecessor never arrived. Each is followed by the chain of
-        # batches that wait for it.
+        # Start with the batches whose predecessor is not among the held-back ones. After each of
+        # them come the batches that were waiting for it, in order.
         firsts = sorted(self._held, key=here.__contains__)
         return [each.batch for first in firsts for each in self._take_successors(first)]

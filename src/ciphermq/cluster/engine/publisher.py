@@ -208,8 +208,8 @@ class ConfirmedPublisher:
                 order.refused(number, channel)
                 await asyncio.sleep(_ELECTION_RETRY_DELAY)
             except FAILURES as error:
-                # The channel was closed, which fails all its unconfirmed messages. If this message
-                # is the cause, raise. Otherwise publish it again.
+                # RabbitMQ has closed the channel, so all of the channel's unconfirmed messages
+                # fail. If our message caused that, raise an error. Otherwise publish it again.
                 outcome.maybe_stored = earlier
                 self._raise_if_cause(str(error), exchange)
                 self._check_size(body)

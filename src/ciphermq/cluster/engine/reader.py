@@ -134,7 +134,8 @@ class QueueReader:
         self._on_idle = on_idle
         self._is_shared = is_shared
         self._was_only_consumer = False
-        """Whether this client was the queue's only consumer when the last channel was lost."""
+        """Whether no other client was consuming the queue when this reader last lost its channel.
+        """
         self._recovering_until = 0.0
         self._channel: Channel | None = None
         self._busy = asyncio.Lock()
@@ -161,8 +162,9 @@ class QueueReader:
         """
         self._acks: set[int] = set()
         self._taken = self._taken_before = self._latest = 0
-        """`_taken` counts all deliveries so far, and `_taken_before` those on earlier channels.
-        `_latest` is the highest delivery tag on the current channel.
+        """Counters of RabbitMQ's deliveries to this reader. `_taken` counts all of them, and
+        `_taken_before` counts those that came on earlier channels. `_latest` is the highest
+        delivery tag on the current channel.
         """
         self._tasks: set[asyncio.Task[Any]] = set()
         self._adjusting = self._leaving = False
@@ -391,8 +393,9 @@ class QueueReader:
             waiting += self.queue.messages - self.queue.foreign_messages
             credit, most = 1 << credit.bit_length(), 4 * V1_WINDOW
         if credit and waiting:
-            # Batches that can't be delivered now, such as those that wait for a retry, must not use
-            # up the prefetch. So add room for them.
+            # Some prefetched batches can't be delivered now, for example because they wait for a
+            # retry. Raise the prefetch by at least their number, so that they don't block other
+            # batches.
             credit += 1 << (waiting - 1).bit_length()
         wanted = min(max(credit, self._min_prefetch), self._batches_that_fit(), most)
         return wanted and wanted + self.parked + min(self.unreadable, _MAX_UNREADABLE)
@@ -488,7 +491,10 @@ class QueueReader:
             self._unacked[message.delivery_tag or 0] = batch, sender
 
     async def get(self) -> bool:
-        """Ask RabbitMQ for one more batch, and return whether any batch has arrived meanwhile."""
+        """Fetch one more batch from RabbitMQ, and return whether a batch has arrived.
+
+        A batch that RabbitMQ delivers to one of our consumers during the call counts too.
+        """
         before = self._taken
         self._used = asyncio.get_running_loop().time()
         async with self._busy:
@@ -556,8 +562,8 @@ class QueueReader:
                 return True
             found = await before.queue_declare(self.name, passive=True)
             if before is not self._channel or not self.is_silent():
-                # A message has arrived meanwhile, and a client may be handling it. So leave the
-                # channel open.
+                # A message has arrived meanwhile, so the node works. Leave the channel open,
+                # because a client may be handling that message.
                 return True
             self._others = max(0, (found.consumer_count or 0) - len(self._consumers))
             self._channel, self._consumers, self._prefetch = None, [], 0

@@ -186,9 +186,9 @@ class ReaderManager:
         Return whether the reader was closed.
         """
         await self.requeue_ready(reader)
-        # A batch may be settled by the client but not yet acked to RabbitMQ, because the ack waits
-        # for PostgreSQL or for the confirm of the batch's dead letters. Keep the reader open in
-        # that case.
+        # A client may have settled a batch that we haven't acked to RabbitMQ yet. The ack may be
+        # waiting for a write to PostgreSQL, or for RabbitMQ to confirm the batch's dead letters.
+        # Keep the reader open in that case.
         settling = reader.oldest() is not None and not (reader.parked or reader.unreadable)
         if reader.queue.messages or len(reader.queue.consumers) or settling:
             return False

@@ -89,7 +89,7 @@ class TopologyRepair:
 
     @property
     def refused(self) -> int:
-        """How many queues and exchanges RabbitMQ has lately refused to declare again."""
+        """How many recent attempts to recreate a queue or an exchange RabbitMQ has refused."""
         return len(self._failures | self._earlier_failures)
 
     async def _run_shared(self, key: Hashable, work: Callable[[], Coroutine[Any, Any, T]]) -> T:
@@ -198,8 +198,8 @@ class TopologyRepair:
             await self._declarations.bind(*bindings)
             return
         for binding in bindings:
-            # Skip a binding whose queue or exchange is missing too. The binding is added when that
-            # queue or exchange is repaired.
+            # A queue or an exchange is missing from RabbitMQ, so add the bindings one by one and
+            # skip those that fail. They are added when the missing queue or exchange is repaired.
             with suppress(NotFound):
                 await self._declarations.bind(binding)
 

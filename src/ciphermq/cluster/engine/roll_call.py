@@ -78,8 +78,9 @@ class RollCall:
         self.server = secrets.token_hex(8)
         """This server's random name in notices. It changes at each start."""
         self.subjects: dict[str, Callable[[RollQuestion], Awaitable[dict[str, int]]]] = {}
-        """For each subject, the function that answers its questions. If the function raises
-        `Refused`, the question stays unanswered."""
+        """Maps each subject of questions, such as "takeover", to the function that gives this
+        server's answer. If the function raises `Refused`, this server sends no answer.
+        """
 
     async def ask(self, subject: str, queues: list[str], since_ms: int = 0) -> RollResult:
         """Ask all servers a question, and return their answers.

@@ -79,9 +79,9 @@ async def check_cluster(
 async def _check_permissions(connection: ClusterConnection) -> None:
     """Raise `ClusterError` unless the user may configure, write and read queues of any name.
 
-    AMQP can't query permissions, so this function tries them out on two temporary queues. The first
-    gets its name from RabbitMQ, like the queue on which a server hears from the other servers. The
-    second has a random name, and stands for any client's queue.
+    AMQP can't query permissions, so this function tries them out on two temporary queues. RabbitMQ
+    generates the name of the first, as it does for the queue on which each server receives notices.
+    The second has a random name, to stand for a queue that a client might declare.
     """
     channel = await connection.channel()
     try:

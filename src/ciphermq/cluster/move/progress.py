@@ -52,8 +52,9 @@ class MoveProgress:
         """Whether the move is being wound down. If so, no further queue may begin to move."""
         self._partly_moved: set[str] = set()
         self.roomy = set(note.roomy)
-        """The partly moved queues that are known to have space in the new engine for all their
-        messages."""
+        """The partly moved queues that are known to fit into the new engine: their limits there
+        leave space for all their messages.
+        """
 
     async def begin(self) -> None:
         """Record that the move has begun, and start writing its progress regularly."""

@@ -148,7 +148,7 @@ class MoveToCluster:
         return LeftMessages(messages - kept.total(), outgoing.delayed(), kept)
 
     async def finish_queues(self) -> None:
-        """Finish the queues that are partly moved, and begin no others."""
+        """Wait until the partly moved queues have moved completely, and begin no others."""
         await self._progress.finish()
 
     async def stop(self) -> None:

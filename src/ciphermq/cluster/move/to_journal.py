@@ -143,7 +143,7 @@ class MoveToJournal:
         return LeftMessages(sum(self._batches.values()), 0, {})
 
     async def finish_queues(self) -> None:
-        """Finish the queues that are partly moved, and begin no others."""
+        """Wait until the partly moved queues have moved completely, and begin no others."""
         await self._progress.finish()
 
     async def stop(self) -> None:

@@ -129,9 +129,9 @@ class PayloadDelivery:
             return
         before = (origin.queue, origin.state.placed_ms)
         if place == before:
-            # The copy went back to the same queue, so PostgreSQL's list of the queues that hold
-            # this message is still right. Ack the original directly, because `_settled` would
-            # record that the message has left the queue.
+            # The manifest was republished to the same queue, so PostgreSQL's list of the queues
+            # that hold it is still right. Ack the original delivery directly. The usual path,
+            # `_settled`, would record that the manifest has left the queue.
             self._delivered.disown(batch.seq)
             origin.reader.ack(origin.tag)
         else:

@@ -1,4 +1,7 @@
-"""Redelivers a 1.x message at its sender's request, from whichever server holds it."""
+"""Redelivers a CipherMQ 1.x message on request, from whichever server holds it.
+
+The request comes from the client that sent the message.
+"""
 
 from __future__ import annotations
 

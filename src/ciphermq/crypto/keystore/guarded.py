@@ -80,8 +80,9 @@ class Guarded(Generic[K, V]):
         )
         return self
 
-    # A thread that forks inside a `with lock()` block already holds the lock, and keeps it in both
-    # processes. So these two fork hooks do nothing in that thread.
+    # These two fork hooks acquire the lock before a fork, and release it afterwards. They do
+    # nothing if the forking thread is inside a `with lock()` block, because it then already holds
+    # the lock, and keeps it in both processes.
 
     def __hold(self) -> None:
         if self.__holder != threading.get_ident():

@@ -559,8 +559,8 @@ class Authority(CaDirectory):
 
     def keep(self, certificate: x509.Certificate, now_ms: int) -> x509.Certificate:
         """Store a new certificate in ``issued/``. The caller must hold the CA's lock."""
-        # If the CRL would expire before this certificate, issue a new CRL first, and store the
-        # certificate afterwards. If the command is stopped in between, the only effect is a CRL
+        # The CRL should last as long as the certificate. If it doesn't, issue a new CRL before
+        # storing the certificate. In that order, an interruption is harmless: it only leaves a CRL
         # that is valid for longer than necessary.
         end_ms = needed_ms = dates.to_ms(certificate.not_valid_after_utc)
         if days := self.policy.list_days:

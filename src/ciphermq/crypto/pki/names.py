@@ -307,8 +307,9 @@ def _check_is_client(certificate: x509.Certificate, name: str, usage_required: b
         if usage_required:
             raise CertificateError(f"the certificate of {name!r} names no usage (clientAuth)")
         return
-    # serverAuth is tolerated beside clientAuth, because Vault and step-ca issue certificates with
-    # both by default. `check_not_server` refuses a broker's own certificate.
+    # A client's certificate may have the usage serverAuth as well as clientAuth, because the CAs
+    # Vault and step-ca issue both by default. A broker's own certificate is refused separately, by
+    # `check_not_server`.
     if ExtendedKeyUsageOID.CLIENT_AUTH not in usages:
         if ExtendedKeyUsageOID.SERVER_AUTH in usages:
             raise CertificateError(f"{name!r} has a server's certificate, which is no client's")

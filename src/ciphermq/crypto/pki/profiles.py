@@ -163,8 +163,8 @@ def revocation_list(
     end_ms = now_ms + CRL_LIFETIME * 1000 if end_ms is None else end_ms
     begin = dates.from_ms(now_ms) - _SKEW
     # Given two CRLs, OpenSSL uses the one with the later date, and dates have only whole seconds.
-    # If this CRL would be dated at or slightly before the previous one, date it one second after
-    # the previous one instead.
+    # So a new CRL needs a later date than the previous one. If its date would be the same or
+    # slightly earlier, date it one second after the previous CRL instead.
     if 0 <= last_ms - dates.to_ms(begin) < limits.CLOCK_SKEW * 500:
         begin = dates.from_ms(last_ms) + timedelta(seconds=1)
     builder = (

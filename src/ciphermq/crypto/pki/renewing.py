@@ -165,9 +165,9 @@ def _judge(
     # 4. The operator has enrolled the holder for automatic renewal.
     if not authority.is_enrolled(newest[0]):
         return RenewalResult.NOT_ENROLLED, "it is not enrolled: see `ciphermq ca enrol`"
-    # 5. The holder's newest certificate was already due for renewal when the request was made.
-    # After a renewal, the newest certificate is not due, so replaying a request can't renew a
-    # second time.
+    # 5. The holder's newest certificate was already due for renewal when the request was made. This
+    # defeats replays: after a renewal, the newest certificate is not due, so the same request can't
+    # cause a second renewal.
     end_ms = min(dates.to_ms(each.not_valid_after_utc) for each in newest)
     first_ms = due_ms(newest, early=issued_as(newest[0]).is_client)
     if request.made_ms < first_ms - _SKEW_MS:

@@ -193,8 +193,9 @@ def verify_batch(
     """Verify `sealed` for the client `receiver`. This needs no private key.
 
     `label` is the prefix of the signed bytes, which differs for each kind of batch. A batch that is
-    dated in the future is normally refused. It is accepted if its date is no later than
-    `published_ms`, allowing for clock skew.
+    dated in the future is normally refused. But if the caller knows when the batch was published,
+    it can pass that time as `published_ms`. Any date up to that time is then accepted, allowing for
+    clock skew.
 
     Raises a subclass of `BatchError` if the batch is at fault and belongs in the dead letters, and
     a subclass of `ReceiverFault` if this machine can't check the batch now.

@@ -121,8 +121,8 @@ class PartsReader:
         self._buffered = 0
         self._large: LargeReader | None = None
         self.replaced: Replaced | None = None
-        """The old session that the peer has asked this session to replace. The caller resets this
-        to None when it has handled that request.
+        """The peer's request that this session replace an older one, or None. The caller resets
+        this to None when it has handled the request.
         """
         self._had_block = False
 

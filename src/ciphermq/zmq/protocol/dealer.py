@@ -437,7 +437,8 @@ class DealerMachine:
             )
             if not wanted or now < self._not_before:
                 return
-            # Begin no new session until the application has been given the last session's error.
+            # The last session has failed, and the application hasn't been given its error yet.
+            # Begin no new session until it has.
             if self.error is not None:
                 return
             current = self._current = self._begin(now)
@@ -561,7 +562,8 @@ class DealerMachine:
 
     def _stale(self, endpoint: TlsEndpoint, now: float) -> bool:
         """Return whether the session has been silent so long that the server may have dropped it.
-        Such a session is replaced before anything else is sent.
+
+        The client replaces such a session with a new one before it sends any further message.
         """
         session = endpoint.session
         return (
@@ -626,9 +628,10 @@ class DealerMachine:
             self.error = error
             self.lost += endpoint.unacknowledged
             unsent = self.waiting.messages or endpoint.mid_message
-            # A server may end a session as soon as it has read the last message, without
-            # acknowledging it. If the application is already closing the socket and waiting for
-            # that acknowledgement, the close raises no error, and only logs a warning.
+            # Decide whether the application must be told that messages may be lost. A server may
+            # end a session as soon as it has read the last message, without acknowledging it. If
+            # the application is already closing the socket and waiting for that acknowledgement,
+            # the close raises no error, and only logs a warning.
             in_doubt = endpoint.session.untaken and not (self.awaits_acks and server_knows)
             self._ended_gracefully = endpoint.session.error is None and not unsent and not in_doubt
 

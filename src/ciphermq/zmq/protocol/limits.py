@@ -40,8 +40,8 @@ ZMQ_TAIL_DELAY: Final = 0.001
 """How long a small message waits for others to share its TLS write."""
 
 ZMQ_TAKE: Final = 64
-"""The most ZeroMQ messages that a socket reads in one go, before the application gets their
-content.
+"""The most ZeroMQ messages that a socket reads in one go. The application then gets a chance to
+receive them before more are read.
 """
 
 ZMQ_INBOX: Final = 65_536

@@ -609,8 +609,10 @@ class RouterMachine:
     def _leave(
         self, entry: _Entry, error: CipherMQError | None, *, on_purpose: bool = False
     ) -> None:
-        """End a session, and call `on_end`. `on_purpose` means that the application asked for the
-        end.
+        """End a session, and call `on_end`.
+
+        `on_purpose` means that the application asked to end the session. Its unacknowledged
+        messages are then not counted as lost.
         """
         peer = entry.peer
         if error is not None and not on_purpose:

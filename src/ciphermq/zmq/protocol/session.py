@@ -265,7 +265,7 @@ class TlsSession:
         self.gather()
 
     def ask(self) -> list[Buffer]:
-        """Return a PING message."""
+        """Return a PING, a control message that asks the peer to answer with an ACK."""
         return [
             *self.before,
             PacketHeader(PacketKind.PING, self.token, self._out, self._report_processed()).encode(),
@@ -296,8 +296,8 @@ class TlsSession:
     def message(self) -> list[Buffer] | None:
         """Return the next ZeroMQ message to send, or None if there is nothing to send.
 
-        The message has all data that was written since the previous message. A server sends to a
-        REQ client only when that client is waiting for an answer.
+        The message has all data that was written since the previous message. If the peer is a REQ
+        client, the result is None unless that client is waiting for an answer.
         """
         if self.strict and self.role is Role.SERVER and not self._answers_owed:
             return None

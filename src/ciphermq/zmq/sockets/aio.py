@@ -90,8 +90,9 @@ class _LoopSocket:
         If not, a warning about unacknowledged messages advises calling `drain`.
         """
         self._close_finished: threading.Event | None = None
-        """An event that is set once the loop's thread has closed the socket at the program's exit.
-        It is None until the exit handler asks for that close.
+        """An event for closing the socket when the program exits. The exit handler creates the
+        event and asks the event loop's thread to close the socket, and that thread then sets the
+        event. Until then, this is None.
         """
         self._fault: zmq.ZMQError | None = None
         self._fault_raised = False
@@ -122,7 +123,8 @@ class _LoopSocket:
     def _send_at_exit(self) -> tuple[bool, bool]:
         self._has_waited = True
         if self._loop.is_running() and self._loop is not _running_loop():
-            # The loop is running in another thread, which does the sending.
+            # The event loop is running in another thread, which sends the messages. So only report
+            # whether any are still unacknowledged.
             return False, not self._closed and self._end.awaits_peer()
         heard = self._end.catch_up()
         self._end.tick()
@@ -244,8 +246,7 @@ class _LoopSocket:
                 next_request.cancel()
 
     def _raise_unreported(self) -> None:
-        """Raise the error that ended the socket or its session, unless a call has already raised
-        it."""
+        """If an error has ended the socket or its session and no call has raised it, raise it."""
         if self._fault is not None and not self._fault_raised:
             self._check_open()
 

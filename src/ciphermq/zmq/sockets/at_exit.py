@@ -162,7 +162,8 @@ class _Closing:
             try:
                 # A PAIR is writable for as long as its peer is open.
                 stopped = not int(self._monitor.get(zmq.EVENTS)) & zmq.POLLOUT
-            except zmq.ZMQError:  # its context is terminated
+            # the socket's ZeroMQ context has been terminated
+            except zmq.ZMQError:
                 stopped = True
             if stopped or time.monotonic() >= self.deadline:
                 self._end_watch()
@@ -253,8 +254,8 @@ def close_at_exit(sock: OpenSocket, *parts: object) -> None:
 
         _closer.ends_with_child = True
         # A child process that was started with "spawn" runs the `atexit` handlers, which close the
-        # sockets. Other children end with `os._exit`, and need a finaliser of `multiprocessing`
-        # instead.
+        # sockets. Other child processes end with `os._exit`, which skips those handlers. For them,
+        # register a finaliser with `multiprocessing` instead.
         if multiprocessing.get_start_method(allow_none=True) != "spawn":
             multiprocessing.util.Finalize(None, _on_child_exit, exitpriority=_LAST)
 

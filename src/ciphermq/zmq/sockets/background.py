@@ -69,8 +69,8 @@ class BackgroundSocket(ABC):
         self._pushes_at_wait = _NOT_WAITING
         self._send_delay = limits.ZMQ_TAIL_DELAY
         self._retries_slowly = False
-        """Whether the background thread could not send everything, and so waits longer between
-        attempts.
+        """Whether the background thread's last attempt left messages unsent. It then waits longer
+        before each further attempt.
         """
         self._woken = threading.Event()
         self._thread: threading.Thread | None = None

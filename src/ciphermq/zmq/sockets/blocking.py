@@ -210,9 +210,10 @@ class BlockingSocket(BackgroundSocket):
             self._close_finished.set()
 
     def _close_now(self) -> None:
-        """Wait for the peer's acknowledgements and release the socket, unless another call has done
-        so. An exception such as `KeyboardInterrupt` ends the wait, but the socket is still
-        released.
+        """Wait for the peer's acknowledgements, and then release the socket.
+
+        Do nothing if another call has already released it. An exception such as `KeyboardInterrupt`
+        ends the wait, but the socket is still released.
         """
         if self._released:
             return
@@ -253,8 +254,8 @@ class BlockingSocket(BackgroundSocket):
                 pause = min(pause, _RETRY)
             if end.awaits_peer():
                 self._socket_lock.wait(max(1, int(pause * 1000)))
-            # Keep reading even if too many received messages are waiting, because the
-            # acknowledgements come after the unread messages.
+            # We are waiting for acknowledgements, which arrive behind the peer's unread messages.
+            # So keep reading, even if the inbox is already full.
             if not self._may_read():
                 end.take_one()
             self._look(time.monotonic())

@@ -42,8 +42,9 @@ class ServerAddresses:
     def rotate(self, *, afresh: bool) -> bool:
         """Switch to the next address, and return whether the connection has changed.
 
-        With only one address, nothing happens unless `afresh` is true. The socket then reconnects
-        to that address, so that no message of the old connection can arrive.
+        If there is only one address and `afresh` is false, nothing happens. If `afresh` is true,
+        the socket reconnects to that same address, so that no message of the old connection can
+        arrive.
         """
         addresses = self._addresses
         if not addresses or not (afresh or len(addresses) > 1):

@@ -72,6 +72,7 @@ class ZmqReader:
             try:
                 self._on_message(frames)
             except BaseException:
-                self._look_soon()  # the other messages must still be read
+                # The callback has raised, but the remaining messages must still be read.
+                self._look_soon()
                 raise
         self._look_soon()

@@ -200,8 +200,10 @@ fit the CPU's caches."""
 
 
 def size_buffer(sock: zmq.Socket[bytes], address: str) -> None:
-    """Set the send buffer before a socket binds or connects: `ZMQ_LOCAL_BUFFER` for loopback, and
-    the system's default elsewhere. A size that the application has set is kept.
+    """Set the size of the kernel's send buffer, before the socket binds or connects.
+
+    The size is `ZMQ_LOCAL_BUFFER` for a loopback address, and the system's default for others. A
+    size that the application has set is kept.
     """
     if sock.sndbuf in (-1, ZMQ_LOCAL_BUFFER):
         sock.sndbuf = ZMQ_LOCAL_BUFFER if _is_loopback(address) else -1
@@ -438,7 +440,8 @@ class DealerIO(_SocketIO):
         """Send the messages that end the sessions."""
         if not self.machine.used and self.sock.linger:
             # The application never used this socket, so only a handshake or a close_notify is
-            # queued. Shorten the LINGER, so that those don't hold up `Context.term`.
+            # queued. Shorten ZeroMQ's LINGER time, so that `Context.term` doesn't wait long for
+            # such messages to be sent.
             self.sock.linger = _UNUSED_LINGER if self.machine.established else 0
         for frames in self.machine.close():
             self._sent(frames)

@@ -83,8 +83,8 @@ class Settlements:
         if entry is None or reader is None or not requeue:
             return outcome
         if tried and entry.live and not entry.queue.unacked_in(entry) and self._is_shared(reader):
-            # Return the batch to RabbitMQ, because another client may succeed where this one
-            # failed.
+            # The client has failed to process the batch, and other clients consume the queue too.
+            # Return the batch to RabbitMQ, because one of them may succeed.
             return self._returns.send_back(entry, reader.name)
         reader.adjust()
         return outcome

@@ -125,7 +125,10 @@ class ConsumerTimeouts:
     # --- when a channel is lost ---------------------------------------------------------------
 
     def keep(self, reader: QueueReader) -> None:
-        """Let the clients keep working on the batches of a channel that has timed out."""
+        """Let clients keep working on their batches after RabbitMQ's consumer timeout.
+
+        The timeout has closed the channel of `reader`, and RabbitMQ will redeliver its batches.
+        """
         kept = self._store.keep(reader, self._settled)
         self._kept.setdefault(reader, []).extend(kept)
         self._by_key.update((each.key, each) for each in kept)
@@ -183,10 +186,10 @@ class ConsumerTimeouts:
     ) -> bool:
         """Return whether a delivery from `queue` may go to a client now.
 
-        If it may not, this object handles the delivery. If the batch is already settled, the
-        delivery is acked. If this reader's client is still working on the batch from before a
-        consumer timeout, the client's ack will apply to the new delivery. Any other delivery is
-        held back.
+        If it may not, this object takes care of the delivery, in one of three ways. If a client has
+        already settled the batch, the delivery is acked. If this reader's client got the batch
+        before a consumer timeout and is still working on it, that client's ack will go to the new
+        delivery. In any other case, the delivery is held back.
         """
         # A batch that expires after being requeued arrives in the queue `EXPIRED` without the
         # redelivered flag. So treat every message from that queue as a possible redelivery.

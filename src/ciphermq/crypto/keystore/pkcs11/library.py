@@ -255,7 +255,8 @@ def explained(what: str) -> Iterator[None]:
 def may_be_the_content(error: Exception) -> bool:
     """Return whether a bad ciphertext, rather than the device, may have caused `error`.
 
-    `error` must have been raised by `explained`, which keeps python-pkcs11's error as the cause.
+    `error` must come from the context manager `explained`, which keeps python-pkcs11's error as the
+    cause.
     """
     return isinstance(error.__cause__, _BAD_CIPHERTEXT)
 

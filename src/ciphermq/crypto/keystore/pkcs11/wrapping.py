@@ -83,7 +83,10 @@ class Wrapped(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     @property
     def key(self) -> ExpectedKey | None:
-        """The id and fingerprint of the token's key, or None if the file has no fingerprint."""
+        """The id and fingerprint of the token's key that decrypts this secret.
+
+        The fingerprint is stored in the nonce. Older files have a random nonce, and give None.
+        """
         found = self.nonce[:FINGERPRINT_SIZE]
         return ExpectedKey(self.id, found) if self.nonce == _nonce(found) else None
 
