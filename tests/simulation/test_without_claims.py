@@ -16,8 +16,8 @@ NO_INBOX_CHECK = [STORE, "if done:", "if False:"]
 NO_KEY = ["service/calls/worker.py", "key = None if handler.key is None", "key = None if True"]
 FAILURE_IS_RECORDED = [CALLS, "return self._record_failure(source, message, error)", "pass"]
 NO_RENEWAL = ["service/claims/holder.py", "self.store.renew(claims)", "pass"]
-RECORD_IS_NOT_RETRIED = [CALLS, "if not is_unavailable(error):", "if True:"]
-NO_FILE_LOCK = [STORE, "may_take_over=not self._has_renewal()", "may_take_over=True"]
+RECORD_IS_NOT_RETRIED = [CALLS, "clock.source.sleep(pauses.next())", "raise Requeue('no record')"]
+NO_FILE_LOCK = [STORE, "isinstance(error, BlockingIOError)", "False"]
 
 
 def unbroken_with(edits: dict[str, list[str]], seeds: str = "0-59") -> set[str]:
