@@ -174,13 +174,15 @@ class LostNames:
             return
         if owner is not None:
             raise AccessRefused(
-                f"{client!r} may not declare {kind} {name!r}: it was that of "
-                f"{owner or 'an administrator'!r} before the broker lost its data"
+                f"{client!r} may not declare {kind} {name!r}: it belonged to "
+                f"{repr(owner) if owner else 'an administrator'} before the broker lost its data, "
+                "and stays reserved. Have its owner or an administrator declare it"
             )
         if access.has_object(kind, name) and not name.startswith(f"{client}/"):
             raise AccessRefused(
                 f"{client!r} may not declare {kind} {name!r}: the access rules name it, and the "
-                "broker has lost its data. An administrator may, or a client with a rule for it"
+                "broker has lost its data. Have an administrator declare it, or add a rule that "
+                "lets this client configure it"
             )
 
     async def make_way(self, name: str) -> None:

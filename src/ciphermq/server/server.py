@@ -277,7 +277,7 @@ class Server:
         disk = engine.disk()
         if disk is not None and disk.full:
             _log.warning(
-                "the disk is full: nothing new is stored",
+                "the disk is full, so the broker stores no new messages: free some space",
                 free_mb=disk.free // limits.MIB,
                 needed_mb=-(-disk.needed // limits.MIB),
             )

@@ -57,7 +57,10 @@ async def keep_pruning(database: ServiceDatabase, remember: float) -> None:
         try:
             await _prune(database, remember)
         except CipherMQError as error:
-            _log.warning("the service can't prune its inbox", reason=str(error))
+            _log.warning(
+                "the service can't prune its Inbox's old entries, and tries again later",
+                reason=str(error),
+            )
             await asyncio.sleep(_RETRY)
         else:
             await asyncio.sleep(STORE_PRUNE)

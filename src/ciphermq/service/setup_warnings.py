@@ -49,12 +49,13 @@ latest resend is still waiting for the broker's confirmation.
 """
 
 _NO_RECEIPTS: Final = (
-    "a peer returns no receipts, so its messages are sent again: it is down or refuses them, it "
-    "has no Inbox and needs `receipts=False`, or a slow job takes longer than `resend_after`"
+    "a receiver returns no receipts, so its messages are sent again: check that it runs, and that "
+    "its `senders` names this service. If it has no Inbox, send with `receipts=False`. If it has "
+    "slow jobs, raise `resend_after`"
 )
 _OTHER_CONSUMER: Final = (
-    "the queue has another consumer: unless that uses the same SQLite file, a message can have its "
-    "effect twice. Replicas need PostgreSQL"
+    "the queue has another consumer: unless that consumer uses the same SQLite file, a message "
+    "can have its effect twice. Stop that consumer, or use PostgreSQL for replicas"
 )
 _NO_HANDLER: Final = (
     "messages wait in the service's inbox, which has no handler: decorate a function with "

@@ -209,7 +209,9 @@ def redrive(
     message_id: IdArgument = None,
     count: Annotated[
         int | None,
-        typer.Option("--count", "-n", min=1, help="Messages, oldest first.  [default: all]"),
+        typer.Option(
+            "--count", "-n", min=1, help="Move this many messages, oldest first.  [default: all]"
+        ),
     ] = None,
     as_json: JsonOption = False,
 ) -> None:

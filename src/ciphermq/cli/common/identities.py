@@ -141,10 +141,10 @@ def _warn_of_slow_clock(crls: list[RevocationList]) -> None:
     last, now = max(crls, key=lambda crl: crl.this_update_ms), now_ms()
     if last.is_postdated(now):
         typer.echo(
-            f"warning: the CA's CRL {last.number} is of {dates.to_text(last.this_update_ms)}, but "
-            f"this machine's clock says {dates.to_text(now)}. If the clock is behind, what the CA "
-            "signs now expires too early: set the clock, then run `ciphermq ca crl`, and renew any "
-            "certificate that this command issues",
+            f"warning: the CA's CRL {last.number} is dated {dates.to_text(last.this_update_ms)}, "
+            f"but this machine's clock says {dates.to_text(now)}. If the clock is behind, what the "
+            "CA signs now expires too early: set the clock, then run `ciphermq ca crl`, and renew "
+            "any certificate that this command issues",
             err=True,
         )
 

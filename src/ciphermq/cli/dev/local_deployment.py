@@ -170,7 +170,7 @@ def _check_environment() -> None:
     names = [name for name in os.environ if name.upper().partition("__")[0] in sections]
     if names:
         raise UsageError(
-            "the environment may name another broker's data or keys: unset "
-            f"{', '.join(sorted(names))}, and write settings for development into the "
+            "environment variables could make `ciphermq dev` use another broker's data or keys: "
+            f"unset {', '.join(sorted(names))}, and write settings for development into the "
             "deployment's server/config.toml"
         )

@@ -342,10 +342,10 @@ def retry(
         str | None, typer.Option("--to", metavar="NAME", help="Only this receiver's copies.")
     ] = None,
     everything: Annotated[
-        bool, typer.Option("--all", help="All failed ones that can be retried.")
+        bool, typer.Option("--all", help="Retry all failed messages that can be retried.")
     ] = False,
     all_rejected: Annotated[
-        bool, typer.Option("--rejected", help="All that `outbox rejected` lists.")
+        bool, typer.Option("--rejected", help="Retry all messages in `outbox rejected`.")
     ] = False,
     as_json: JsonOption = False,
 ) -> None:
@@ -436,7 +436,7 @@ def resend(
             # would mean a later time, and some messages could be left out.
             print(
                 f'interrupted: run the command again with --since "{dates.to_text(since_ms)}". '
-                "Until then, keys may wait",
+                "Until then, messages with an ordering key may be held back",
                 file=sys.stderr,
             )
             raise
@@ -518,7 +518,7 @@ def cancel(
     if done.already_sent:
         said += (
             f", but {counted(done.already_sent, 'message')} had been sent already: the broker "
-            "delivers what it has, also after a delay"
+            "still delivers what it has, even a delayed message that is not due yet"
         )
     report(said, {"messages": done.messages, "already_sent": done.already_sent}, as_json=as_json)
     for name, count in lost.items():
@@ -601,12 +601,14 @@ def forget_failed(
             "--until",
             parser=TimeParser(),
             metavar="TIME",
-            help="Only those that failed until then, such as '7d ago'.",
+            help="Forget only messages that had failed by this time, such as '7d ago'.",
         ),
     ] = None,
     retryable: Annotated[
         bool,
-        typer.Option("--retryable", help="Also those that `retry` could send. They are then lost."),
+        typer.Option(
+            "--retryable", help="Also forget messages that `retry` could send. They are then lost."
+        ),
     ] = False,
     as_json: JsonOption = False,
 ) -> None:

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 _ADVICE = {
     "waiting": "see the relay's log",
     "sent": "see the logs of the receiver and the relay",
-    "staged": "a resend has not finished",
+    "staged": "`ciphermq outbox resend` has not finished",
     "failed": "see why that message failed, and fix the cause",
     "rejected": "repair the receiver first",
     "done": "a relay of 2.0.0b4 has not released its key",

@@ -96,7 +96,9 @@ async def receive_as_planned(
     if run.interrupted:
         raise KeyboardInterrupt
     if plan.count is not None and run.received < plan.count and not run.stop.is_set():
-        waited = f": no other came within {plan.wait:g} s" if plan.wait is not None else ""
+        waited = (
+            f": no further message came within {plan.wait:g} s" if plan.wait is not None else ""
+        )
         raise Unfinished(f"{run.received} of {plan.count} messages came{waited}")
 
 

@@ -217,7 +217,7 @@ class SendRun:
             if found and position.is_within_line:
                 _warn(
                     f"line {position.messages} was incomplete when an earlier run sent it, so its "
-                    "rest is a second message. Send a file that is still written with "
+                    "rest is a second message. Send a file that is still being written with "
                     "--complete-lines"
                 )
             return found

@@ -131,15 +131,17 @@ def _check_receivers(receivers: tuple[str, ...]) -> None:
     " [REFUSED refused_queue] [FROM other_vhosts]"
 )
 async def set_consume_rule(proxy: ControlledProxy, call: ParsedCommand) -> None:
-    """Open messages of these publish rules from these clients and groups, both joined by commas.
+    """Decrypt a queue's messages for its consumers, and say which messages the queue accepts.
 
-    In `queue`, `*` matches any characters. The first rule that matches counts, so a new rule is put
-    in front of any rule that matches all of its queues. REQUIRED refuses messages that are not
-    sealed. SIGNED refuses sealed messages without a signature of their own. UNCHANGED refuses
-    messages that arrive by another exchange or routing key, or were sent directly to another queue.
-    AGE refuses older messages, and 0 allows any age. Refused messages go to `refused_queue`, which
+    A sealed message is accepted if it was sealed under one of the publish rules in `rules`, by one
+    of the clients or groups in `senders`. Separate the names in each list with commas. In `queue`,
+    `*` matches any characters. The first rule that matches counts, so a new rule is put in front of
+    any rule that matches all of its queues. REQUIRED refuses messages that are not sealed. SIGNED
+    refuses sealed messages without a signature of their own. UNCHANGED refuses messages that arrive
+    by another exchange or routing key, or were sent directly to another queue. AGE refuses messages
+    that are older than `age`, and 0 allows any age. Refused messages go to `refused_queue`, which
     by default is the queue's name followed by `.refused`. FROM also accepts messages that a shovel
-    or federation brings from these virtual hosts.
+    or federation brings from the virtual hosts in `other_vhosts`.
     """
     age = call.get("age")
     new = ConsumeRule(

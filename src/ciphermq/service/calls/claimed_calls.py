@@ -221,7 +221,7 @@ class ClaimedCaller(HandlerCaller):
         if not was_held:
             _log.warning(
                 "a call's claim has expired, so another worker has started the handler for the "
-                "same message",
+                "same message: check whether its effect has happened twice",
                 **self._names(message),
             )
 

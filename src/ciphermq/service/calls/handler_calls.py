@@ -473,7 +473,10 @@ class HandlerCaller(Settler):
         names = self._names(message)
         if outcome is FURTHER_COPY:
             _log.warning(
-                "a copy of a rejected message is a dead letter too", **names, exc_info=error
+                "a copy of a rejected message becomes a dead letter too, without a call of "
+                "the handler: `ciphermq dead redrive` has the message handled",
+                **names,
+                exc_info=error,
             )
         else:
             reason = self._metrics.count_rejection(self._handler.queue, outcome.reason)

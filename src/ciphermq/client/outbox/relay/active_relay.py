@@ -664,7 +664,7 @@ class ActiveRelay:
         _log.warning(
             "messages can't be sent now: they stay in the outbox, and are retried"
             if pause
-            else "the outbox moved messages to `failed`",
+            else "messages have failed, and are not sent again: see `ciphermq outbox failed`",
             receivers=list(known.to) if known else [],
             code=error.code,
             reason=str(error),
@@ -680,7 +680,11 @@ def _rewriting() -> Iterator[None]:
     except StoreError:
         raise
     except CipherMQError as error:
-        _log.warning("the outbox's rows stay under a former key", reason=str(error))
+        _log.warning(
+            "the Outbox's messages can't be encrypted with the identity's new key yet: the relay "
+            "tries again later, so keep the former key",
+            reason=str(error),
+        )
 
 
 def takes_numbers(sealer: Sealer, waiting: WaitingMessages) -> bool:

@@ -360,7 +360,11 @@ class ReceiptTracker:
             except NotFound:
                 _log.info("the queue for receipts is gone, and is declared again")
             except CipherMQError as error:
-                _log.warning("receipts can't be read now", code=error.code, reason=str(error))
+                _log.warning(
+                    "the relay can't fetch receipts from the broker, and keeps trying",
+                    code=error.code,
+                    reason=str(error),
+                )
             self._declared = False
             await asyncio.sleep(backoff.next())
 
@@ -369,7 +373,11 @@ class ReceiptTracker:
             receipt = await self._verified(message.payload)
         except ReceiptInvalid as error:
             self.ignored += 1
-            _log.warning("a receipt is ignored", sender=message.sender, reason=str(error))
+            _log.warning(
+                "a receipt is ignored because it is not valid, so it marks no message as done",
+                sender=message.sender,
+                reason=str(error),
+            )
             message.ack()
         else:
             self._arrived.append((receipt, message))

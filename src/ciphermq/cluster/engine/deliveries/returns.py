@@ -354,11 +354,17 @@ class Returns:
                     await self._tasks.until_done(partial(self._copy, message.body, state, queue))
         except Refused as error:  # the queue was deleted, or the server is stopping
             _log.warning(
-                "what a lost node may keep can't be published again", queue=name, reason=str(error)
+                "unacked messages may be stuck on a lost RabbitMQ node, and can't be republished: "
+                "if they are not redelivered, restart the queue's leader once that node is back",
+                queue=name,
+                reason=str(error),
             )
         else:
             _log.warning(
-                "what a lost node may keep was published again", queue=name, batches=len(forgotten)
+                "republished unacked messages that may be stuck on a lost RabbitMQ node: "
+                "receivers without an Inbox may get them twice",
+                queue=name,
+                batches=len(forgotten),
             )
 
     async def _copy(self, sealed: Sealed, state: BatchState, queue: Queue) -> None:
