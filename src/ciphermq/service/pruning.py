@@ -28,10 +28,11 @@ _log = get_logger("client")
 
 
 def within_remember(options: SendOptions, name: str, remember: float | None) -> SendOptions:
-    """Check that a message which the service sends to itself is not delayed beyond `remember`.
+    """Raise `UsageError` if the service `name` sends itself a message with a delay of `remember`
+    seconds or more. Otherwise return the options.
 
-    Return the options, or raise `UsageError`. Other receivers can't be checked, because a sender
-    doesn't know their settings.
+    The service's Inbox may refuse a message that is older than `remember`. We can't check this for
+    other receivers, because a sender doesn't know their `remember`.
     """
     if remember is None:
         return options
@@ -49,7 +50,7 @@ def within_remember(options: SendOptions, name: str, remember: float | None) -> 
 
 
 async def keep_pruning(database: ServiceDatabase, remember: float) -> None:
-    """Delete the Inbox's entries that are older than `remember`, now and then every hour, until
+    """Delete the Inbox's entries that are older than `remember`, at once and then hourly, until
     cancelled. After a failure, the service goes on and the prune is retried later.
     """
     remember = min(remember, clock.source.time())  # infinity can't be stored in a column

@@ -35,8 +35,9 @@ _OLDEST_ROW: Final = (
     f"FROM ciphermq_outbox_waiting WHERE route = r.id AND {in_index('receipts = 1')}"
     " ORDER BY seq LIMIT 1"
 )
-"""The end of a subquery that finds the oldest message without a receipt for one destination `r` of
-the Outbox. When no receipts come, only that message is resent.
+"""The part of a subquery from ``FROM`` on. For the Outbox's destination `r`, it finds the oldest
+message that still awaits a receipt. While a destination returns no receipts, the relay resends only
+that message.
 """
 
 _SILENT_PEERS: Final = (
@@ -44,8 +45,8 @@ _SILENT_PEERS: Final = (
     f" WHERE route = r.id) <= (SELECT sent_ms {_OLDEST_ROW})"
     f" FROM ciphermq_outbox_route r WHERE (SELECT attempts {_OLDEST_ROW}) > 1"
 )
-"""Selects the receivers whose oldest message has been resent. A second column says whether the
-latest resend is still waiting for the broker's confirmation.
+"""Selects the receivers whose oldest message without a receipt has been sent more than once. The
+second column is true if the broker has not yet confirmed the latest resend of that message.
 """
 
 _NO_RECEIPTS: Final = (

@@ -46,8 +46,9 @@ from ciphermq.service.metrics import ServiceMetrics
 from ciphermq.service.orm.view_scope import as_in_async_view, as_in_view
 
 _LONGEST_COPY_DELAY: Final = 10.0
-"""The longest delay, in seconds, with which a delivery is requeued because another call holds the
-claim on its message. If that call's worker has died, the call is then repeated within a minute.
+"""If another call holds the claim (lease) on a message, a further delivery of that message is
+requeued with a delay of at most this many seconds. The delay is short so that the message is
+handled again within a minute if the claim's holder has died.
 """
 
 _log = get_logger("client")
@@ -56,9 +57,10 @@ _log = get_logger("client")
 class ClaimedMessage(HandlerMessage):
     """The message that a handler with `transaction=False` gets.
 
-    When a call times out, the receiver requeues its message. But a call without a transaction can't
-    be rolled back, so it is still recorded as done if it returns later. This class therefore notes
-    the handler's own ack, nack or reject, whatever the receiver has done meanwhile.
+    When a call times out, the receiver requeues the message. But the handler may keep running, and
+    no rollback can undo its work. So if the handler returns later, the message is still recorded as
+    done. For that purpose this class notes the handler's own ack, nack or reject, even after the
+    receiver has requeued the message.
     """
 
     __slots__ = ("_is_acked",)
@@ -90,9 +92,9 @@ class ClaimedMessage(HandlerMessage):
 class ClaimedCaller(HandlerCaller):
     """Makes and settles the calls of one handler with `transaction=False`.
 
-    Create this object in the service's event loop. `slots` limits the number of concurrent calls,
-    separately from the limit for handlers with a transaction. These calls need no database
-    connection, so they must not keep a call that needs one from starting.
+    Create this object in the service's event loop. `slots` limits the number of concurrent calls of
+    handlers without a transaction. Such calls hold no database connection, so they don't count
+    against the limit for handlers that have a transaction.
     """
 
     def __init__(
@@ -139,12 +141,15 @@ class ClaimedCaller(HandlerCaller):
     def _call_with_claim(
         self, source: CallSource, call: HandlerCall, claim: Claim, message: ClaimedMessage
     ) -> Settlement:
-        # 3. A message that has been delivered before may have no attempt left.
+        # 3. If the message may have been delivered before, record this attempt. The handler is not
+        # called if, for example, the message has used up its attempts.
         has_history = may_have_history(message)
         if has_history and (instead := self._record_start(source, call.message)) is not None:
             return instead
         if not has_history and self._may_be_paused(message):
-            return settlements.release()  # the redelivery reads the history, and keeps to the pause
+            # Requeue the message. Its redelivery goes through `_record_start`, which postpones the
+            # call until the `backoff` pause is over.
+            return settlements.release()
         with MeasuredCall(call, self._metrics) as measured:
             try:
                 # 4. Run the function, without a transaction.
@@ -169,10 +174,11 @@ class ClaimedCaller(HandlerCaller):
         return settlements.ACK
 
     def _may_be_paused(self, message: Message) -> bool:
-        """Return whether a first delivery may fall into a pause that the `backoff` has chosen.
+        """Return whether a message that is delivered for the first time may still have to wait for
+        a pause of the handler's `backoff`.
 
-        A first delivery can wait behind slow calls for so long that the sender resends the message.
-        That copy may have failed in another replica meanwhile.
+        A delivery can wait behind slow calls for so long that the sender resends the message. The
+        resent copy may have failed in another replica meanwhile, which starts such a pause.
         """
         if self._handler.backoff is None:
             return False
@@ -245,12 +251,12 @@ class ClaimedCaller(HandlerCaller):
         try:
             with span_of(message):
                 payload = self._decode(message)
-                # `self._is_async` changes when a handler turns out to return a coroutine, and
-                # another call may have changed it since this one began. So we use the value with
-                # which this call's message was created.
+                # We read `message.is_async`, which was fixed when this call began, and not
+                # `self._is_async`. A concurrent call changes the latter if it finds that the
+                # handler returns a coroutine.
                 if message.is_async:
-                    # The handler runs in the event loop, so the warning about a timeout must not
-                    # log this thread's stack as the handler's.
+                    # The warning about a timeout logs the stack of `call.thread`. An async handler
+                    # runs in the event loop, so this thread's stack would mislead.
                     call.thread = None
                     self._loop.run(self._await_function(call, payload, message))
                 else:
@@ -297,8 +303,8 @@ class ClaimedCaller(HandlerCaller):
             self._end_uncounted(message)
             return settlements.release()
         if message.settling.timed_out & message.bits:
-            # The call has timed out. That attempt is counted at the message's next delivery, and
-            # not here.
+            # The call has already timed out. A timed-out attempt is counted at the message's next
+            # delivery, so we must not count it here too.
             raise error
         if _is_requeue(error):
             self._end_uncounted(message)
