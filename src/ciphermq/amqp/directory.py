@@ -46,7 +46,7 @@ class _CachedRecord(NamedTuple):
     keyring: Keyring | None
     """The group's private keys if this identity is a member, and otherwise None."""
     certificates: tuple[int, ...]
-    """The serial numbers of the member certificates that were given the group's current key."""
+    """The serial numbers of the certificates of the members that got the group's current key."""
     fetched_ms: int
     state: object
     """The value of `Directory.state` when the record was verified.
@@ -63,11 +63,11 @@ class Directory:
     def __init__(self, identity: Identity, source: RecordSource) -> None:
         self.identity = identity
         self.generation = 0
-        """A counter that grows when the identity's files or a cached group record change, and
-        when a newer CRL can't be stored.
+        """A counter that invalidates the caches whenever it is incremented.
 
-        The counter is part of `state`. So after an increment, the cached key records are verified
-        again, and the keys that encrypt messages are replaced.
+        It is incremented when the identity's files change, when a cached group record changes, and
+        when a newer CRL can't be stored. The counter is part of `state`. So after an increment, the
+        cached key records are verified again, and sealers replace their encryption keys.
         """
         self.expiry = ExpiryWatch(identity, exported=not isinstance(source, BrokerRecords))
         self._source = source
@@ -119,8 +119,9 @@ class Directory:
     def _renew_own_record(self) -> None:
         """Keep the identity's own key record up to date, if the records come from a folder.
 
-        The other sources of key records need nothing here. A broker has already received the record
-        when `_install_crls` asked it for CRLs, and a web server can't be written to.
+        The other sources of key records need nothing here. If the source is a broker, each request
+        for CRLs (in `_install_crls`) also registers the record there. If it is a web server, it
+        can't be written to.
         """
         if not isinstance(self._source, FolderRecords):
             return
@@ -143,8 +144,9 @@ class Directory:
     def refresh_groups(self) -> None:
         """Fetch the records of the cached groups again, to notice when a member is removed.
 
-        If a group has changed, `state` changes, so that the keys which encrypt messages are
-        replaced. A failure is only logged, and the cached record stays valid for its usual time.
+        If a group has changed, the property `state` changes, which makes sealers replace their
+        encryption keys. A failure is only logged, and the cached record stays valid for its usual
+        time.
         """
         for name, known in self._known.copy().items():
             try:
@@ -199,11 +201,12 @@ class Directory:
         )
 
     def keyring(self, receivers: Iterable[ReceiverRef]) -> tuple[str, Keyring]:
-        """Find this identity, or a group that it belongs to, among a batch's receivers. Return that
-        receiver's name and private keys.
+        """Return the name and the private keys with which this identity can open a batch.
 
-        Raises `NotForThisReceiver`. Raises `UnknownKey` if the sender has invented the key, and
-        `KeyMissing` if the key may exist, but not on this machine.
+        The batch's `receivers` must include this identity or a group that it belongs to. Otherwise
+        this raises `NotForThisReceiver`. It raises `UnknownKey` if the batch is sealed to a key
+        that the receiver never had or has deleted, and `KeyMissing` if the key may exist, but not
+        on this machine.
         """
         refs = {ref.client: ref for ref in receivers}
         own = self.identity.name
@@ -236,8 +239,9 @@ class Directory:
     def _may_be_member(self, group: str) -> bool:
         """Return whether this identity may belong to a group whose record can't be used.
 
-        A message for such a group stops the consumer if the answer is true. Otherwise the group is
-        ignored. Neither outcome grants any access, so the record is read without verifying it.
+        The caller has a message that is sealed for this group. If the answer is true, the caller
+        stops the consumer, and otherwise it ignores the group. Neither outcome grants any access,
+        so this method reads the record without verifying it.
         """
         if (known := self._known.get(group)) is not None and known.keyring is not None:
             return True

@@ -144,8 +144,8 @@ class ExpiryWatch:
             self._warned_ms[subject] = now
             _log.warning(warning)
 
-    # The advice in the following methods must be short. It can become the reason for closing an
-    # AMQP channel, which is cut to 255 bytes.
+    # The following methods write advice for the operator, which must be short. The proxy may send
+    # it as the reason for closing an AMQP channel, and AMQP cuts that reason to 255 bytes.
 
     def _record_remedy(self, name: str) -> str:
         owner = ids.group_owner(name)

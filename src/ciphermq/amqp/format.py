@@ -41,9 +41,10 @@ AMQP_KEY_MESSAGES: Final = 2**24
 """Maximum messages that are encrypted with one data key (the sender's current AES key)."""
 
 AMQP_KEY_BATCH: Final = 64 * limits.KIB
-"""Maximum size of the sealed batch that carries the messages' key to the receivers.
+"""The maximum size of the sealed batch that carries a data key to its receivers.
 
-For 32 receivers, that batch has 40 KiB.
+A data key is the AES key with which a sender encrypts many AMQP messages. For 32 receivers, the
+batch has 40 KiB.
 """
 
 
@@ -85,7 +86,10 @@ def new_session_key(size: int) -> bytes:
 
 
 def derive(key_batch: bytes, session_key: bytes) -> MessageKey:
-    """Derive the key that encrypts the messages which carry `key_batch`."""
+    """Derive the AES key for AMQP messages from a sealed batch and that batch's session key.
+
+    Each message that is encrypted with the derived key includes a copy of `key_batch`.
+    """
     digest = hashlib.sha256(key_batch).digest()
     key = HKDF(algorithm=hashes.SHA256(), length=32, salt=None, info=_LABEL + digest)
     return MessageKey(AESGCM(key.derive(session_key)), digest[:_KEY_ID_SIZE])
@@ -121,8 +125,8 @@ class DataKey:
     it.
 
     The nonce consists of a clock value and a message number. Normally the number alone makes it
-    unique. The clock is for a virtual machine that is started twice from one snapshot, because both
-    copies would continue with the same number.
+    unique. The clock value matters if a virtual machine is started twice from one snapshot, because
+    both copies would then continue with the same message number.
     """
 
     __slots__ = ("_cipher", "_forks", "_head", "_lock", "_next", "created_ms", "key_id")
@@ -144,8 +148,10 @@ class DataKey:
         return self._head
 
     def usable(self, now_ms: int) -> bool:
-        """Return whether the key may seal another message. It may not if it is too old, has sealed
-        too many messages, or was inherited through a fork.
+        """Return whether the key may seal another message.
+
+        The result is false if the key is too old, has sealed too many messages, or was made before
+        this process was forked.
         """
         return (
             self._next < AMQP_KEY_MESSAGES
@@ -202,7 +208,10 @@ def head_of(body: bytes) -> bytes:
 
 
 def key_batch_of(head: bytes) -> bytes:
-    """Return the sealed batch that carries the messages' key, from the result of `head_of`."""
+    """Return the sealed batch inside `head`, which is a result of `head_of`.
+
+    Receivers derive from that batch the key with which they decrypt the message.
+    """
     return head[_HEAD.size :]
 
 

@@ -1,7 +1,9 @@
 """Verifies and decrypts messages from RabbitMQ, for one queue's accepted senders and rules.
 
-A *rule* is a name under which a publisher seals messages. A *data key* is the symmetric key with
-which a publisher encrypts many messages. Each message carries that key, sealed for the receivers.
+A *rule* is a label for a kind of message, such as "orders". The publisher puts this label inside
+the encryption, and a consumer accepts only the labels that it is configured for. A *data key* is
+the symmetric key with which a publisher encrypts many messages. Each message carries that key,
+sealed for the receivers.
 """
 
 from __future__ import annotations
@@ -40,9 +42,10 @@ from ciphermq.errors import (
 from ciphermq.protocol import envelope
 
 AMQP_KEY_SPAN: Final = 3600
-"""The most seconds between the creation of an encryption key and a message that it seals.
+"""The maximum age in seconds that a sender's AES key may have had when it encrypted a message.
 
-Later messages are refused, so that a leaked key can't be used to forge new messages for ever.
+A consumer refuses messages that are dated later, so that a leaked key can't be used to forge new
+messages for ever.
 """
 
 AMQP_KNOWN_KEYS: Final = 1024
@@ -146,14 +149,14 @@ class _KeyCache:
 class AmqpOpener:
     """Verifies and decrypts the messages of a RabbitMQ queue, or of several with equal settings.
 
-    A publisher encrypts many messages with one data key. The first message under each such key
-    needs the identity's private key, and perhaps key records from their source. Each further one
-    costs one decryption. Threads may share an opener.
+    A publisher encrypts many messages with one symmetric key. To open the first of these messages,
+    the opener needs the identity's private key, and may have to fetch key records. Each further
+    message costs only one symmetric decryption. Threads may share an opener.
 
     Args:
         identity: The consumer's identity, its name, or its directory.
         rules: The rule names to accept. A publisher gives such a name to its `AmqpSealer`.
-        senders: The clients and groups that may send them.
+        senders: The clients and groups that may send the messages.
         keys: Where key records come from: a directory, an `https://` or `http://` address, or a
             broker's URL.
         vhost: The virtual host that the messages were published in.
@@ -213,7 +216,8 @@ class AmqpOpener:
     ) -> ReceivedAmqp:
         """Verify and open a message that RabbitMQ has delivered.
 
-        Without `required`, a message that is not sealed is returned with an empty `sender`.
+        If the opener was created with `required=False`, a message that is not sealed is returned
+        with an empty `sender`.
 
         Args:
             body: The delivered body.
@@ -438,8 +442,8 @@ class AmqpOpener:
     def _check(self, known: KnownKey, sent: int) -> None:
         now = now_ms()
         if not -_SKEW_MS <= sent - known.created_ms <= _SPAN_MS:
-            # The message is dated outside the period in which its sender used this key. An attacker
-            # who obtained the key later may have forged the message.
+            # The message is dated outside the period in which its sender may have used this
+            # encryption key. So it may be a forgery by an attacker who obtained the key later.
             raise BatchTooOld("the message's time is not one at which its data key was in use")
         if sent > now + _SKEW_MS:
             raise BatchFromTheFuture(

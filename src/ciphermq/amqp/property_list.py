@@ -1,8 +1,8 @@
 """A message's properties as AMQP 0.9.1 encodes them in a content header: flags, then a value for
 each flag that is set.
 
-The published properties are sealed byte for byte, since re-encoding can change them. Outside the
-seal, RabbitMQ gets a separate list with the properties that it needs.
+A publisher's properties are encrypted byte for byte, since re-encoding can change them. RabbitMQ
+can't read those, so it also gets a second, unencrypted list with just the properties that it needs.
 """
 
 from __future__ import annotations
@@ -48,8 +48,9 @@ _REPORTED: Final = re.compile(
 )
 """The headers that RabbitMQ sets itself, such as ``x-death``.
 
-The consumer gets RabbitMQ's values of these headers. If an application republishes a message with
-them, they are also sent unencrypted, because RabbitMQ uses them to detect cycles.
+The consumer gets the values that RabbitMQ has set. An application may republish a message that has
+these headers. The headers are then sent unencrypted too, because RabbitMQ needs them to detect
+cycles.
 """
 _INTERCEPTOR_HEADERS: Final = frozenset({b"timestamp_in_ms", b"x-routed-by"})
 """Headers that RabbitMQ can be configured to add to each message (by "message interceptors")."""
@@ -167,9 +168,10 @@ def _steps(flags: int) -> tuple[int, ...]:
 
 
 _NEEDS_FULL_SPLIT: Final = _REPLY_TO | _EXPIRATION | _USER_ID
-"""The properties that rule out the fast paths, because RabbitMQ may check or change them.
+"""The flags of the properties that RabbitMQ may check or change.
 
-A property list with one of them must be split into all its values.
+Most property lists are handled by fast paths that don't look at single values. A list that has one
+of these properties must be split into all its values instead.
 """
 _BYTES: Final = _DELIVERY_MODE | _PRIORITY
 """The flags of the one-byte properties, which directly follow the headers in a property list."""
@@ -195,8 +197,8 @@ same properties.
 def outside(encoded: bytes, open_headers: frozenset[bytes] = WORKING_HEADERS) -> bytes:
     """Return the part of the published properties that is also sent unencrypted, for RabbitMQ.
 
-    `open_headers` names the headers that are included. Raises `ValueError` for any property list
-    that `delivered` would refuse.
+    `open_headers` names the headers to include in the result. Raises `ValueError` if the property
+    list is one that the function `delivered` would refuse on the consumer's side.
     """
     if len(encoded) <= _SMALL:
         return _outside_small(encoded, open_headers)
@@ -236,10 +238,10 @@ _ORDINARY: Final = {
     flags: (flags | _CONTENT_TYPE).to_bytes(2, "big") + _PLAIN[_CONTENT_TYPE]
     for flags in (0, _DELIVERY_MODE, _PRIORITY, _BYTES)
 }
-"""The precomputed start of the property list that RabbitMQ sees, for the fast path of `_outside`.
+"""The first bytes of the unencrypted property list of an ordinary message, precomputed for speed.
 
-Each value holds the encoded flags and the content type. The dict's key has the flag bits of the
-delivery mode and the priority, if the message has those properties.
+The dict's key says which of the delivery mode and the priority the message has, as flag bits. The
+value is the encoded property flags, followed by the content type. `_outside` uses this table.
 """
 
 
@@ -334,11 +336,12 @@ def delivered(sealed: bytes, outer: bytes, added: bytes) -> bytes:
 
 
 def _reported(outer: bytes, sealed: bytes) -> tuple[bytes, list[str]]:
-    """Select the headers that RabbitMQ has set in the unencrypted table `outer`, for the consumer.
+    """Return the headers that RabbitMQ has added to a message, to pass them on to the consumer.
 
-    Return the selected headers in encoded form. Also return the names of those among them that are
-    in `_INTERCEPTOR_HEADERS`. A header is left out if the publisher's `sealed` table has one of the
-    same name. Raises `ValueError`.
+    `outer` is the message's unencrypted header table, and `sealed` is the table that the publisher
+    encrypted. A header is left out if `sealed` has one of the same name. The result is a pair: the
+    encoded headers, and the names of those headers that are in `_INTERCEPTOR_HEADERS`. Raises
+    `ValueError`.
     """
     check_table(outer)
     found = {

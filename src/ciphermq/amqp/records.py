@@ -298,8 +298,8 @@ def _source_crls(read: Callable[[str], bytes | None]) -> Sequence[bytes]:
     file.
     """
     found = list(_published_crls(read(CRL_FILE)))
-    # The file for CRLs that are dated in the future rarely exists, and some web servers answer 403
-    # for a missing file. So ignore errors.
+    # CRLs that are dated in the future have a separate file, which rarely exists. Some web servers
+    # answer 403 for a missing file, so ignore any error in reading it.
     with suppress(CipherMQError):
         found += _crls_in(read(_POSTDATED_FILE))
     return tuple(found)

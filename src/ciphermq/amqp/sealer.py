@@ -46,10 +46,11 @@ The sender needs them to decrypt its own messages when RabbitMQ returns them as 
 
 RULE_HEADER: Final = "rule"
 VHOST_HEADER: Final = "vhost"
-"""The names of two headers in the sealed batch that carries the messages' key.
+"""The names of the headers that hold the `rule` and `vhost` arguments of `AmqpSealer`.
 
-The headers hold the `rule` and `vhost` arguments of `AmqpSealer`. A consumer refuses the key unless
-it accepts both values.
+A sealer encrypts its AMQP messages with an AES key, and passes that key to the receivers inside an
+ordinary sealed CipherMQ batch. `RULE_HEADER` and `VHOST_HEADER` are headers in that batch. A
+consumer refuses the key unless it accepts both values.
 """
 
 _log = get_logger("amqp")
@@ -251,9 +252,9 @@ class AmqpSealer:
         identity = self._directory.identity
         created_ms = now_ms()
         identity.check(created_ms)
-        # The key travels in a sealed batch, and a batch must contain at least one message. So
-        # include a text that says what the batch is, in case a client ever mistakes it for an
-        # ordinary batch.
+        # The new key reaches the receivers inside a sealed CipherMQ batch, and a batch must contain
+        # at least one message. So include a text that says what the batch is, in case a client ever
+        # mistakes it for an ordinary batch.
         text = f"the data key of sealed AMQP messages under the rule {self.rule!r}".encode()
         headers = {RULE_HEADER: self.rule, VHOST_HEADER: self.vhost}
         session_key = secrets.token_bytes(SESSION_KEY_SIZE)

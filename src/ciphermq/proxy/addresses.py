@@ -15,7 +15,7 @@ for them.
 
 
 def name_of(ask: Callable[[], tuple[str, int]]) -> Address:
-    """Call `ask`, a socket's `getsockname` or `getpeername`, and return the host and port.
+    """Return the host and port from `ask`, which is a socket's `getsockname` or `getpeername`.
 
     Return `NOWHERE` if that fails, as it does when the connection has just ended.
     """

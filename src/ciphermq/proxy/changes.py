@@ -52,10 +52,10 @@ LogSink = Literal["console", "file"]
 
 
 MAX_PROXY_ENTRIES: Final = 100_000
-"""The most entries that the proxy's configuration may have of one kind, such as backends.
+"""The most entries of one kind that the proxy's configuration may have.
 
-The other kinds include farms, vhost mappings and limits. Every worker holds all entries, at about
-200 bytes each.
+Backends, farms, vhost mappings and limits are examples of such kinds. Every worker holds all
+entries, at about 200 bytes each.
 """
 
 
@@ -205,8 +205,10 @@ class PartitionFarm(OneChange, frozen=True):
 
 
 class DeleteFarm(OneChange, frozen=True):
-    """Delete a farm. Vhosts that are mapped to the farm stay mapped, but have no target until it is
-    added again.
+    """Delete a farm.
+
+    Vhosts that are mapped to the farm keep that mapping. Their new sessions are refused until a
+    farm of that name is added again.
     """
 
     name: str
@@ -386,7 +388,10 @@ class AddCertificate(OneChange, frozen=True):
 
 
 class DeleteCertificate(OneChange, frozen=True):
-    """Remove a server name's certificate: its clients get the default one."""
+    """Remove the certificate for a server name (SNI).
+
+    Clients that ask for that name then get the default certificate.
+    """
 
     server_name: str
 
@@ -462,9 +467,10 @@ class SetSealingIdentity(OneChange, frozen=True):
 
 
 class SetPublishRule(OneChange, frozen=True):
-    """Add a rule for encrypting published messages, at the end or `before` the rule of that name.
+    """Add a rule for encrypting published messages, or replace the rule with the same name.
 
-    Without `before`, an existing rule with the same name is replaced in its position.
+    If `before` names another rule, the new rule is put in front of that one. Otherwise a replaced
+    rule keeps its position, and a new rule goes to the end.
     """
 
     rule: PublishRule
@@ -610,8 +616,8 @@ def _sealing(now: Configuration) -> SealingSettings:
 def _with_sealing(now: Configuration, vhost: str = "", **members: object) -> Configuration:
     """Return the configuration with the encryption settings in `members` replaced.
 
-    If `vhost` is given, every publish there must match a rule from now on, even after its last rule
-    is deleted.
+    If `vhost` is given, the proxy from now on refuses every publish in that vhost that matches no
+    encryption rule. That stays so even after the vhost's last rule is deleted.
     """
     new = replace(_sealing(now), **members)
     if vhost and vhost not in new.only:

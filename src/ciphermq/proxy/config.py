@@ -119,7 +119,9 @@ _QUANTITIES: Final[Mapping[str, Callable[[str], float]]] = {
     r"timeouts\..+|sealing\.consume\.max_age": parse_duration,
     r"limits\.data_rate(_alarm)?\.(default|vhosts\..+)": parse_size,
 }
-"""The parser for each configuration key (a pattern) that accepts a unit, as in "5m" or "10MB"."""
+"""The parsers for settings whose values may have a unit, as in "5m" or "10MB". Each key is a
+regular expression for the settings' names.
+"""
 
 
 def _with_numbers(value: Any, key: str = "") -> Any:

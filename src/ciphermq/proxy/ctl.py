@@ -90,7 +90,10 @@ def _absolute_paths(places: list[str]) -> list[str]:
 
 
 def _move(path: str, words: list[str]) -> int:
-    """Replace this process with the `vhost move` program, which needs the installed packages."""
+    """Replace this process with the program that implements `vhost move`.
+
+    That program needs the installed packages, and this interpreter was started without them.
+    """
     import os
 
     sys.stdout.flush()

@@ -57,10 +57,11 @@ The time exceeds the sum of the timeouts for connecting, TLS and the broker's St
 class Health:
     """Passive health checks: a circuit breaker for each backend, fed by the sessions that use it.
 
-    A backend that fails cools down for 1 s, doubling with each further failure up to a minute.
-    During the cool-down it is tried only as a last resort. Afterwards it is half-open: one session
-    probes it, and the others go elsewhere until that session reports or `PROXY_PROBE` seconds pass.
-    One success makes it healthy. The control socket shows the states under these names::
+    After a failure, a backend has a cool-down of 1 s. The cool-down doubles with each further
+    failure, up to a minute. During the cool-down the backend is tried only as a last resort.
+    Afterwards it is half-open: one session tests it, and other sessions go elsewhere until that
+    test has ended or `PROXY_PROBE` seconds have passed. One success makes the backend healthy. The
+    control socket shows the states under these names::
 
         healthy ──failed──► resting ──time──► due ──probe──► on trial ──connected──► healthy
                               ▲                                  │

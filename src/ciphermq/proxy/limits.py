@@ -16,9 +16,10 @@ PROXY_BUFFER: Final = 256 * KIB
 """Size of the read buffer, which all sessions of a worker share."""
 
 PROXY_SMALL_BUFFER: Final = 16 * KIB
-"""The size of a read while memory is short.
+"""The size of a read while a worker is short of memory.
 
-That is the case while slow sessions have more than `PROXY_UNSENT_TOTAL` bytes unsent in all.
+A worker counts as short of memory while its sessions together buffer more than `PROXY_UNSENT_TOTAL`
+bytes for slow peers.
 """
 
 PROXY_BROKER_TIMEOUT: Final = 5.0

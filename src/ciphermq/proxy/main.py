@@ -111,7 +111,9 @@ def default_audit() -> Path | None:
 
 
 PROXY_WORKERS_DEFAULT: Final = 4
-"""The most workers that start if ``--workers`` is not given. Brokers need cores as well."""
+"""The most workers that start if ``--workers`` is not given. The limit leaves cores for any brokers
+on the same machine.
+"""
 
 
 def default_workers() -> int:
@@ -268,8 +270,8 @@ def _milliseconds(text: str) -> int:
 
 def _duration(text: str, unit: str, *, forever: bool = False) -> float:
     if text.startswith("-") and text[1:].replace(".", "", 1).isdecimal():
-        # Accept a negative value here, so that `_check_simple` can refuse it later with amqpprox's
-        # exit status.
+        # Accept a negative value here, so that `_check_simple` can refuse it later with the same
+        # exit status as the program amqpprox.
         return float(text)
     try:
         return parse_duration(text, unit, forever=forever)

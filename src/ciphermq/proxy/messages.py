@@ -100,17 +100,17 @@ class AskSealing(_Message, frozen=True):
 
 
 class AskExpiries(_Message, frozen=True):
-    """Ask when the certificate, CRLs and key records that message encryption needs will expire."""
+    """Ask for the expiry dates of the certificate, CRLs and key records used for encryption."""
 
 
 class SealingExpiry(msgspec.Struct, frozen=True):
-    """How long a certificate, CRL or key record that message encryption needs is still valid."""
+    """The time left until a certificate, CRL or key record for message encryption expires."""
 
     kind: str
     name: str
     remaining_seconds: float
     is_near: bool
-    """Whether the worker warns of the expiry in its log."""
+    """Whether the expiry is so near that the worker logs warnings about it."""
 
 
 class StopAccepting(_Message, frozen=True):
@@ -245,7 +245,9 @@ ToWorker = (
 )
 ToSupervisor = Log | Recorded | MayOpen | Closed | Held
 Steering = Apply | ListSessions | DoSession | DoVhost | Drain
-"""The messages to workers that an old, replaced proxy also gets while it still has sessions."""
+"""The messages that concern open sessions. The supervisor sends them to its workers. After a
+restart, it also sends them to the old proxy process, for as long as that still has sessions.
+"""
 ToPredecessor = TakeOver | Taken | Steering
 
 ANSWERS: Final[Mapping[type, Any]] = {

@@ -161,10 +161,11 @@ class AuthService(_Setting, frozen=True):
 
 
 class ExternalUser(_Setting, frozen=True):
-    """The broker user as which the proxy logs in, for a client that uses SASL EXTERNAL.
+    """A broker account that the proxy uses for a client that logs in with a certificate.
 
-    `password_file` names a file whose first line is the password. So the configuration contains no
-    secret when it is printed or saved.
+    Such a client uses the SASL mechanism EXTERNAL, and has no password of its own. `password_file`
+    names a file whose first line is the password. So the configuration contains no secret when it
+    is printed or saved.
     """
 
     user: str

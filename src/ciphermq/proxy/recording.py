@@ -36,8 +36,8 @@ class Recorder:
     def ended(self, session: ProxySession, how: Ending) -> None:
         """Record the end of a session.
 
-        Nothing is recorded for a client that left before a broker was involved, because load
-        balancers check the port in that way.
+        Nothing is recorded for a client that disconnected before the proxy contacted a broker,
+        because the health checks of load balancers do just that.
         """
         if not self.enabled:
             return

@@ -51,8 +51,9 @@ class VhostRoute(NamedTuple):
 class Router:
     """Chooses backends for one worker's sessions.
 
-    `start` is the worker's index. `log_error` receives a message when a user's selector or
-    partition policy fails. The session then continues without that plug-in's ordering.
+    `start` is the worker's index, which makes different workers begin with different backends.
+    `log_error` receives a message when a user's selector or partition policy fails. The session
+    then continues without that plug-in's ordering.
     """
 
     def __init__(

@@ -1,7 +1,7 @@
 """Finds mistakes in the rules that say which messages the proxy encrypts and accepts.
 
-A mistyped rule that matches nothing would leave its messages to a more lenient rule or to none. So
-such a rule is refused.
+If a mistyped rule matches nothing, the messages that it was meant for fall under a more lenient
+rule, or under none. So a rule that looks mistyped is refused.
 
 Only control commands and configuration files are checked. A configuration that is inherited from
 the previous process at a restart stays usable, and its faulty rules can be deleted one by one.
@@ -152,8 +152,8 @@ def shadows(first: PublishRule, second: PublishRule) -> bool:
         return False
     # Build sample routing keys from the second rule's pattern, and test whether the first rule
     # matches them. A "#" stands for any number of words, so only a "#" in the first rule can cover
-    # it. So replace each "#" once with no words, and once with more words than the first rule's
-    # pattern has.
+    # it. So build two samples: one in which each "#" is replaced by no words, and one in which it
+    # is replaced by more words than the first rule's pattern has.
     words = len(first.routing_key.split(".")) + 1
     keys = (
         ".".join(
@@ -170,7 +170,7 @@ def shadows_queues(first: ConsumeRule, second: ConsumeRule) -> bool:
 
 
 def _as_private(first: PublishRule, second: PublishRule) -> bool:
-    """Return whether `first` encrypts, and only for receivers that `second` has too."""
+    """Return whether the rule `first` encrypts, and has no receiver that `second` lacks."""
     return bool(first.receivers) and set(first.receivers) <= set(second.receivers)
 
 

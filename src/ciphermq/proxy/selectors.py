@@ -166,7 +166,7 @@ class ClientHash:
         pass
 
     def order(self, backends: Sequence[Backend], asking: Asking) -> Sequence[Backend]:
-        """Order by a hash of client and backend, highest first."""
+        """Order the backends by a hash of the client and each backend, the highest hash first."""
         client = asking.client.encode(errors="surrogateescape")
 
         def weight(backend: Backend) -> bytes:

@@ -215,7 +215,7 @@ class Worker:
             self._set_rates(before)
 
     async def _refresh_sealing(self) -> None:
-        """Reload the identity, CRLs and key records that message encryption needs, for ever.
+        """Keep reloading the identity, CRLs and key records for message encryption.
 
         This happens at the start, after each change of the sealing settings, and every
         `AMQP_REFRESH` seconds.
@@ -239,7 +239,11 @@ class Worker:
                 session.disconnect_graceful()
 
     def _pause_or_disconnect(self, session: ProxySession) -> None:
-        """Pause a session's client if its vhost is now paused, or disconnect it if unpaused."""
+        """Apply the pausing or unpausing of a vhost to one of its sessions.
+
+        If the vhost is now paused, stop reading from the client. If it has been unpaused,
+        disconnect the client, so that it reconnects to the vhost's current broker.
+        """
         if self._configuration.paused(session.vhost):
             session.pause_client()
         elif self._is_still_mapped(session):

@@ -36,7 +36,8 @@ def assemble(settings: ServerSettings, logs: Logging | None, config: Path | None
     """Make a server with the configured engine and catalog, without starting it.
 
     Without `logs` the server doesn't log individual messages, and without `config` it doesn't
-    reload its access rules. Raises an error for faulty files before anything is opened for writing.
+    reload its access rules. If a configured file, such as a certificate, is faulty, the error is
+    raised before anything is opened for writing.
     """
     check_cluster_extension(settings)
     shares_crls = _shares_crls(settings)
@@ -103,8 +104,9 @@ def _engine_parts(settings: ServerSettings, catalog: Catalog, lender: SpaceLende
     file = MoveFile(storage.move_path)
     try:
         file.server_starts(kind)
-    # If the file that records a move between engines can't be written, only log the error. A server
-    # with a full disk must still start, so that clients can receive.
+    # If the file that tracks the move of the queues from one engine to another can't be written,
+    # only log the error. A server with a full disk must still start, so that clients can consume
+    # their messages.
     except OSError as error:
         _log.error(
             "the file that records the move of the queues can't be written", reason=str(error)

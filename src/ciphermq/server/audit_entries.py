@@ -43,10 +43,10 @@ _READS: Final[Mapping[FrameType, str]] = {
     FrameType.CHECK_ACCESS: "access checked",
     FrameType.PAGE: "link to the page made",
 }
-"""The audit event for each request that only reads. These are recorded for administrators only.
+"""The audit event for each kind of read-only request. Only administrators' requests are recorded.
 
-A program may send such requests every second. So they are subject to the same rate limit as an
-ordinary client's audit entries, and beyond that limit they are only counted.
+A program may send such requests every second. So their audit entries have the same rate limit as
+the entries of ordinary clients. Requests beyond that limit are only counted.
 """
 
 

@@ -46,11 +46,12 @@ _AUTOMATED_MS: Final = 2 * dates.DAY_MS
 """Certificates with a shorter lifetime than this get no expiry warning.
 
 Programs renew such short-lived certificates automatically, and a connection can stay open after its
-certificate was renewed. So the broker sees expired certificates although all is well.
+certificate was renewed. So the broker often sees such a certificate expire although the client
+already has a new one.
 """
 
 _ALERT_MS: Final = 14 * dates.DAY_MS
-"""How long before a certificate's expiry the Prometheus alert rules fire."""
+"""The Prometheus alert for a client's certificate fires this long before its expiry."""
 
 _CHECK_SECONDS: Final = 60.0
 _CATALOG_WAIT: Final = 2.0
@@ -96,8 +97,8 @@ class CertificateDates(NamedTuple):
     def order(self) -> tuple[int, int]:
         """The sort key that tells which of two certificates is newer.
 
-        The start date comes first, because a newer certificate may expire sooner if lifetimes were
-        shortened.
+        The key compares start dates first. A newer certificate may expire sooner than an older one,
+        if the CA now issues certificates with a shorter lifetime.
         """
         return self.not_before_ms, self.not_after_ms
 
@@ -117,7 +118,7 @@ class _Presented:
     """Whether the client has connected with this certificate.
 
     This is False for a renewal that the CA has issued, but that the client has not used yet. The
-    client's key record then still expires with the old certificate.
+    client's key record then still carries the old certificate, and expires when that does.
     """
 
 
@@ -164,7 +165,7 @@ def first_expiry_ms(clients: list[MonitoredClient], now_ms: int) -> int | None:
 
     The alert fires `_ALERT_MS` before this expiry, so a certificate that is valid for just a few
     days would keep it firing all the time. To avoid that, a certificate that expires within
-    `_ALERT_MS` is left out until it is due for a warning.
+    `_ALERT_MS` is left out until the broker itself begins to warn of its expiry.
     """
     ends = (
         end_ms
@@ -332,7 +333,10 @@ class ClientCertificates:
         return sorted(found, key=lambda client: (client.expiry_ms(now_ms) or 0, client.name))
 
     def warnings(self) -> list[str]:
-        """Return a warning for each of the most urgent clients, and one for all further ones."""
+        """Return warnings about the clients whose certificates must be renewed.
+
+        The most urgent clients get a warning each. One more warning covers all the others.
+        """
         now_ms, expiring = self._context.now_ms(), self.expiring()
         found = []
         for client in expiring[:_MAX_NAMED]:
@@ -347,7 +351,7 @@ class ClientCertificates:
         return found
 
     async def _watch(self) -> None:
-        """Log the warnings every day, and whenever a further client needs to be renewed."""
+        """Log the expiry warnings daily, and whenever another client's certificate nears expiry."""
         logged: set[str] = set()
         logged_at = 0.0
         while True:
@@ -374,8 +378,8 @@ def _in_use(
     for each in presented:
         # A running client loads a renewed certificate and registers its key record again, but keeps
         # the connection that it made with the old certificate. So the old certificate counts as in
-        # use only if a connection was made with it after that registration. That means that another
-        # machine still has it.
+        # use only if a connection was made with it after that registration. Such a connection shows
+        # that another machine still has the old certificate.
         replaced = recorded.renews(each.certificate, any_key=any_key)
         if not replaced or each.connected_ms > key.entry.stored_ms:
             yield each.certificate

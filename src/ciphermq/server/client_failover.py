@@ -1,11 +1,11 @@
 """Makes clients fail over to another server of the cluster when this one can't serve them.
 
 A client tries the addresses of its URL in a random order. A server that can't reach its queues
-closes its connections, and refuses a new connection if the HELLO says that the client has other
-servers to try. It accepts all other connections, since operators need STATUS, but closes each one a
-short delay after it asks for a queue. While all servers are cut off, that delay acts as the
-clients' back-off. It also limits how often older clients, whose HELLO doesn't mention other
-servers, repeat their random choice.
+closes its connections. It also refuses a new connection if the client's HELLO says that the client
+has other servers to try. It accepts all other connections, since operators need the STATUS request.
+But once such a client asks for a queue, the server closes the connection after a short delay. While
+all servers are cut off, that delay acts as the clients' back-off. It also limits how often older
+clients, whose HELLO doesn't mention other servers, repeat their random choice.
 
 A server that can't reach the catalog still serves most requests, and may be a client's only
 address, so it refuses no connection. When a client's requests fail, the server asks that client to
@@ -63,8 +63,9 @@ class ClientFailover:
     def _close_delay(self) -> float | None:
         """Return how long to wait before closing a connection, or None if there is no outage.
 
-        The delay is short at the beginning of an outage. An older client picks a server at random,
-        and the short delay lets it make about ten attempts in five seconds.
+        The delay is short at the beginning of an outage. A client of an older release picks a
+        server at random each time, and may hit this one again. The short delay lets it make about
+        ten attempts in five seconds.
         """
         if self._outage_since is None or self._health.outage() is None:
             return None

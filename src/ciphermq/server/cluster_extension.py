@@ -107,9 +107,10 @@ def wants_shared_crls(settings: ServerSettings) -> bool:
 
 
 def missing_cluster_warnings(settings: ServerSettings) -> list[str]:
-    """Return a sentence for each setting that does less because the extension is missing.
+    """Return a warning for each setting that needs the cluster extension, if that is missing.
 
-    Such settings don't prevent the start: a single broker may have its catalog in PostgreSQL.
+    Such settings only have less effect, and don't prevent the start. For example, a single broker
+    may have its catalog in PostgreSQL without sharing it with other servers.
     """
     if has_cluster_extension():
         return []

@@ -50,8 +50,8 @@ class ConfirmBatcher:
     def settle(self, number: int, *, confirmed: bool = True, urgent: bool = False) -> None:
         """Note that frame `number` is done. Pass ``confirmed=False`` if it was refused (RETURN).
 
-        With `urgent`, the CONFIRM is written at once, unless other numbers are waiting that could
-        share it.
+        With `urgent`, the CONFIRM is written at once, unless other frames are still unanswered and
+        could be covered by the same CONFIRM.
         """
         self._settled[number] = confirmed
         waiting, settled = self.waiting, self._settled

@@ -93,8 +93,9 @@ class ConsumerHandler:
         self._full = False
         self._starting = 0
         self._switches: dict[int, int] = {}
-        """For each new consumer, how often its queue had changed consumers before (`Ok.switches`).
-        The count is kept until the consumer's CONSUME is answered.
+        """The value of `Ok.switches` for each new consumer, kept until its CONSUME is answered.
+        That value counts how often the queue's deliveries have changed from one consumer to
+        another.
         """
         self.consumers: dict[int, ListedConsumer] = {}
         self._ended = False
@@ -178,8 +179,8 @@ class ConsumerHandler:
     def end(self, *, lost: bool = False) -> None:
         """Stop delivering, and return unacked messages to their queues.
 
-        `lost` says that the connection broke, which counts against its unacked messages as a
-        consumer crash, unless the broker itself is stopping.
+        `lost` says that the connection broke. The engine then counts a consumer crash for the
+        unacked messages, unless the broker itself is stopping.
         """
         self._ended = True
         for number in list(self.consumers):
@@ -240,8 +241,9 @@ class ConsumerHandler:
         if before is not None:
             # `switches` counts how often the queue's deliveries went to a different consumer. A
             # receiver compares this count with later ones, to learn whether it has the queue to
-            # itself. A consumer that is already there may go on taking messages without raising the
-            # count. So report one fewer in that case, which makes the receiver see a difference.
+            # itself. But if the queue has another consumer already, that consumer may go on taking
+            # messages without raising the count. So report one fewer in that case. The receiver
+            # then sees a change, and doesn't think that it is alone.
             self._switches[number] = before.switches - bool(before.switches and before.consumers)
         return number
 
@@ -264,10 +266,10 @@ class ConsumerHandler:
         """
         for consumer in self.consumers.values():
             if self._is_undecided(consumer.queue):
-                # The members of the group that owns this queue can't be read now, so the refusal
-                # may be temporary. Cancelling the consumer would end its receiver for good. So we
-                # close the connection instead: the client then consumes again as soon as it can,
-                # perhaps at another server.
+                # This queue belongs to a group of clients, and the group's list of members can't be
+                # read now. So the client may well be allowed to consume. Cancelling the consumer
+                # would end its receiver for good. So we close the connection instead: the client
+                # then consumes again as soon as it can, perhaps at another server.
                 self.end()
                 self._connection.close(str(_members_unknown(consumer.queue)), Unavailable.code)
                 return
@@ -363,7 +365,10 @@ class ConsumerHandler:
         return fetched
 
     async def read(self, frame: ReadPiece) -> Sealed:
-        """Return a chunk of a large payload whose message was delivered on this connection."""
+        """Return a chunk of a large payload. Its manifest must be unacked on this connection.
+
+        The manifest is the small message that a consumer receives in place of the payload.
+        """
         owner = self._client if frame.tag in self._held else ""
         self._context.access.require(
             self._client, Action.READ, Resource(ResourceKind.DELIVERY, owner=owner)

@@ -138,9 +138,9 @@ class ServerContext:
         info = self.engine.queue(name)
         if info is not None:
             return self.resource(info.spec)
-        # A service that subscribes to a topic creates a queue for it when it starts, but a sender
-        # may be deployed before that. Treat the missing queue as the subscriber's inbox, so that
-        # the sender gets `Unroutable`, and not `AccessRefused`.
+        # A service creates its queue for a topic only when it starts, and a sender may be deployed
+        # earlier. Treat the missing queue as the subscriber's inbox, so that the sender gets
+        # `Unroutable`, and not `AccessRefused`.
         if (subscriber := topic_subscriber(name)) is not None:
             return Resource(ResourceKind.INBOX, name, subscriber)
         # A dead-letter queue is only created with its first dead letter. Until then we use the
@@ -169,9 +169,9 @@ class ServerContext:
         if info is not None and info.spec.inbox:
             return self.resource(info.spec)
         if info is not None and topic_subscriber(name) not in (None, info.spec.owner):
-            # The name has the form that is reserved for a subscriber's topic queue, but an older
-            # release let another client declare it. So treat it as an ordinary queue of that
-            # client.
+            # Names of this form are reserved for the queue in which a subscriber receives a topic.
+            # But this queue has another owner, because an older release let any client declare such
+            # names. So treat it as an ordinary queue of its owner.
             return self.resource(info.spec)
         resource = queue_to_declare(name, client)
         if info is None and await self.keys.registered(name):

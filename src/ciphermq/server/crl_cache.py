@@ -36,10 +36,10 @@ def copy_paths(settings: ServerSettings, config: Path | None) -> list[Path]:
 def crl_cache_path(settings: ServerSettings, config: Path | None, *, shared: bool) -> Path | None:
     """Return the CRL cache's path, or None if this server needs no cache.
 
-    A cache is needed if CRLs are `shared` with other servers, or if the cache or its copy exists.
-
-    A server that has left a cluster, or has adopted a client's CRL, may have newer CRLs in the
-    cache than in its `crl_path`.
+    A cache is needed if CRLs are `shared` with other servers. It is also needed if a cache file
+    exists already, in the data directory or as a spare copy outside it. Such a file may have newer
+    CRLs than `tls.crl_path`, because the server was once in a cluster or has accepted a CRL from a
+    client.
     """
     path = settings.storage.directory / CRL_CACHE
     exists = any(map(os.path.exists, [path, postdated_path(path), *copy_paths(settings, config)]))
@@ -49,7 +49,7 @@ def crl_cache_path(settings: ServerSettings, config: Path | None, *, shared: boo
 def use_cached_crls(
     verifier: ChainVerifier, cache: Path, copies: Sequence[Path], now: int | None = None
 ) -> None:
-    """Merge the CRLs that were cached before the last stop into `verifier`."""
+    """Merge into `verifier` the CRLs that the server cached before it last stopped."""
     now = now_ms() if now is None else now
     verifier.resume(_read([cache, *filter(os.path.exists, copies)], verifier), now)
     aside = filter(os.path.exists, map(postdated_path, [cache, *copies]))
@@ -69,8 +69,9 @@ def _read(paths: Iterable[Path], verifier: ChainVerifier) -> list[RevocationList
 def write_copy(copies: Sequence[Path], crls: Sequence[RevocationList]) -> None:
     """Write `crls` to the first path in `copies` that can be written.
 
-    A failure is only logged. If none of the paths can be written, the broker has already warned of
-    that at its start, because it keeps a copy of its marker file in the same places.
+    A failure is only logged. If no copy exists yet, the failure is logged only at the debug level.
+    The broker writes the copy of its marker file (see `storage.marker`) to the same directories,
+    and has already warned at its start if that failed.
     """
     for path in copies:
         try:
@@ -103,8 +104,9 @@ def postdated_path(cache: Path) -> Path:
 def add_cached_crls(target: Path, settings: ServerSettings, config: Path) -> None:
     """Update the CRLs in the file `target` wherever the broker's cache has newer ones.
 
-    If a CRL that is kept but not in use revokes further certificates, it goes into
-    `postdated_path(target)`. Raises `IdentityError` or `OSError`.
+    The cache may also hold CRLs that are not in use, such as those dated in the future. If such a
+    CRL revokes additional certificates, it is written to `postdated_path(target)`. Raises
+    `IdentityError` or `OSError`.
     """
     if (cache := crl_cache_path(settings, config, shared=False)) is None:
         return
@@ -114,8 +116,9 @@ def add_cached_crls(target: Path, settings: ServerSettings, config: Path) -> Non
     use_cached_crls(verifier, cache, copy_paths(settings, config))
     if verifier.revocation_lists is not before:
         crl_file.write(target, verifier.revocation_lists)
-    # CRLs that are kept but not in use go into a separate file, and earlier releases refuse a
-    # backup that contains that file. So write it only if such a CRL revokes further certificates.
+    # CRLs that are not in use, such as those dated in the future, go into a separate file, and
+    # earlier releases refuse a backup that contains that file. So write it only if such a CRL
+    # revokes a certificate that the CRL in use doesn't.
     if aside := [
         each
         for crl in verifier.revocation_lists

@@ -55,8 +55,9 @@ class CrlIntake:
     async def take(self, client: str, der: bytes) -> bool:
         """Merge this CRL with those in use, and return whether it changed anything.
 
-        Raises `BadRequest` unless the CRL is current and signed by one of the broker's CAs. If it
-        has only expired or is dated in the future, its revocations still take effect.
+        Raises `BadRequest` unless the CRL is current and signed by one of the broker's CAs. If the
+        CRL is signed correctly, but has expired or is dated in the future, its revocations take
+        effect despite the error.
         """
         try:
             async with self._verifying:

@@ -48,8 +48,8 @@ _FOR_THE_CATALOG: Final = frozenset(
 )
 """The frames that need the catalog, but no queue.
 
-A server that is cut off from RabbitMQ handles them, but still sends the client to another server.
-The network fault that cut off RabbitMQ may make these requests fail or hang too.
+A server that is cut off from RabbitMQ handles these frames, but still sends the client to another
+server, because the same network fault may make the catalog fail or hang too.
 """
 
 
@@ -62,11 +62,12 @@ def end_session(session: ClientSession) -> None:
 
 
 class CutOffSession(Session):
-    """A session that answers requests which need no queue, and ends soon after any other request.
+    """A client's session at a server that is cut off from RabbitMQ.
 
-    Frames that need a queue are dropped without an answer. Clients of all releases resend
-    unanswered frames at once on their next connection, whereas a refusal would make them back off.
-    If the frames were passed to the engine, it would carry them out too late.
+    The session answers some requests, such as STATUS, and ends soon after it gets any other. Frames
+    that need a queue are dropped without an answer. Clients of all releases resend unanswered
+    frames at once on their next connection, whereas a refusal would make them back off. The frames
+    are not passed to the engine either, which would carry them out only after the outage.
     """
 
     def __init__(

@@ -58,8 +58,8 @@ nobody else can declare the group's queue.
 """
 
 # Servers of a cluster send each other notices of changes. A notice is the name of a changed group,
-# or begins with one of these prefixes. An older server mistakes a prefixed notice for a group's
-# name, finds no such group, and ignores the notice.
+# or begins with one of these prefixes. A server of an older release mistakes a prefixed notice for
+# a group's name, finds no such group, and ignores the notice.
 _KEY_NOTICE: Final = "key "
 """The prefix of a notice that a client has registered a key record. The client's name follows."""
 _CRL_NOTICE: Final = "crl "
@@ -119,8 +119,10 @@ class KeyDirectory:
 
         `known` contains the SHA-256 digests of the CRLs that the client has. If the newest CRL is
         among them, a CRL that the client lacks is returned instead, if the broker has one. That CRL
-        may be one that the broker keeps but doesn't use, such as a CRL dated in the future. With
-        `only_new`, empty bytes take the place of a known CRL and of `NotFound`.
+        may be one that the broker keeps but doesn't use, such as a CRL dated in the future.
+
+        With `only_new`, the result is empty if the client has all CRLs already, or if there is
+        none.
         """
         in_use = sorted(self._verifier().revocation_lists, key=lambda crl: -crl.number)
         if not in_use and not only_new:
@@ -170,8 +172,8 @@ class KeyDirectory:
 
         A thief of the client's former key may have signed a record with the highest possible
         version, which would block the client's name for good. The catalog only accepts rising
-        versions, so the new record is stored under the next catalog version. That is then higher
-        than the version inside the record.
+        versions, so it is told that the new record has the stored version plus one. The catalog's
+        version is then higher than the version inside the signed record.
         """
         stored = await self._catalog.get_key(client)
         if stored == record:
@@ -185,9 +187,10 @@ class KeyDirectory:
     def _supersedes(self, record: bytes, stored: bytes, now_ms: int) -> bool:
         """Whether `record` may replace `stored`, although the catalog refused its version.
 
-        The catalog's version of a record can be higher than the version inside the signed record.
-        So `record` may replace `stored` if the version inside `record` is higher than the one
-        inside `stored`. It also may if `stored` is no longer valid and was signed by another key.
+        The version under which the catalog stores a record can be higher than the version inside
+        the signed record (see `_put_after_former_key`). So `record` may replace `stored` if the
+        version inside `record` is higher than the one inside `stored`. It also may if `stored` is
+        no longer valid and was signed by another key.
         """
         new, old = keyrecord.parse(record), keyrecord.parse(stored)
         if new.record.version > old.record.version:
@@ -209,8 +212,9 @@ class KeyDirectory:
 
         Raises `NotFound` if there is none, `CatalogError` if that can't be known now.
         """
-        # Bypass the cache if the record may have changed, or if this server lacks the newest CRL.
-        # Otherwise senders could seal to the key of a revoked client.
+        # The catalog can answer from its cache while its database is down. Don't allow that if
+        # another server has changed the record, or has a newer CRL than this server. Otherwise
+        # senders could seal to the key of a revoked client.
         cached = client not in self._unread and not self._missing_crl
         record = await self._record(client, cached=cached)
         if not record:
@@ -300,8 +304,8 @@ class KeyDirectory:
                 for group in stored.keys() | self._groups.keys():
                     known = self._groups.get(group)
                     # A deleted group of clients still has a row in the catalog, but is not in
-                    # `_groups`. For such a group, use the version that the previous round saw.
-                    # Otherwise the group would look changed in every round.
+                    # `_groups`. For such a group, use the version that the previous pass of this
+                    # loop saw. Otherwise the group would look changed in every pass.
                     if stored.get(group) != (known.version if known else before.get(group)):
                         self._unread.add(group)
                 before = stored
@@ -423,10 +427,11 @@ class KeyDirectory:
     ) -> bool:
         """Replace the stored record `expected` with a verified one; return whether that worked.
 
-        A group record's version is a timestamp. A thief may have signed a version far in the
-        future, and that must not block the group's name after the group is deleted. The catalog
-        only accepts rising versions, so in this case the record is stored under the next catalog
-        version, which is higher than the version inside the record.
+        A group record's version is a timestamp. A thief of the owner's key may have signed a
+        version far in the future, and that must not block the group's name after the group is
+        deleted. The catalog only accepts rising versions, so in this case it is told that the new
+        record has the stored version plus one. The catalog's version is then higher than the
+        version inside the signed record.
         """
         group = new.group
         try:

@@ -80,7 +80,10 @@ class _BoundedQueueHandler(QueueHandler):
             self.dropped += 1
 
     def put_notes(self, notes: list[MessageEvent]) -> None:
-        """Queue many lines about messages as one record, or drop them above `LOG_NOTES`."""
+        """Queue many log lines about individual messages, as a single log record.
+
+        The lines are dropped if more than `LOG_NOTES` such lines would then be waiting.
+        """
         if self.notes_waiting + len(notes) > LOG_NOTES:
             self.dropped += len(notes)
             return
@@ -98,7 +101,7 @@ class _BoundedQueueHandler(QueueHandler):
         return self._notes_put - self.notes_written
 
     def admit(self) -> None:
-        """Log how many lines were dropped, once the queue has capacity again."""
+        """If log lines were dropped since the last report, try to log how many."""
         missing = self.dropped - self._drops_reported
         if not missing:
             return

@@ -28,7 +28,7 @@ _log = get_logger("server")
 async def watch_for_move(
     file: MoveFile, config: Path, move: EngineMove | None, stop: asyncio.Event
 ) -> None:
-    """Set `stop` and return when the queues are to move to another engine.
+    """Wait until an operator asks to move the queues to another engine, then set `stop`.
 
     `move` is the move that is already under way, if any. The new move may reverse it.
     """
@@ -71,8 +71,9 @@ def abandon_move(file: MoveFile, error: Exception) -> bool:
             return False  # the move is complete, so the former engine has no queues
         file.abort(reason)
     except (CipherMQError, OSError) as problem:
-        # A full disk may have caused both the failed start and this error. Only log it, because
-        # clients must still be able to receive.
+        # A full disk may be the reason both why the new engine failed to start, and why this file
+        # can't be written. Only log the error, because clients must still be able to consume their
+        # messages.
         _log.error(
             "the file that records the move of the queues can't be written", reason=str(problem)
         )

@@ -9,7 +9,8 @@ from ipaddress import IPv6Address, ip_address
 def is_on_another_machine(peer: str) -> bool:
     """Whether a connection's `peer` is an IP address that doesn't belong to this machine.
 
-    A client that connects over ZeroMQ has no address and may be anywhere, so the result is false.
+    A client that connects over ZeroMQ has no IP address. It may be on this machine, so the result
+    is false.
     """
     host = peer.rpartition(":")[0].strip("[]")
     try:

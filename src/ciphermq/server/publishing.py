@@ -1,8 +1,8 @@
 """Handles PUBLISH: checks a batch's readable header, passes it to the engine, answers in order.
 
-After a refusal, every later publish is refused too, so that later batches can't overtake the
-refused one. These refusals end when a publish has the `restart` flag, which shows that the sender
-knows of the refusal.
+Once a publish is refused, every later publish on that connection is refused too, so that later
+batches can't overtake the refused one. These refusals end when a publish has the `restart` flag,
+which shows that the sender knows of the refusal.
 """
 
 from __future__ import annotations
@@ -158,9 +158,9 @@ class PublishHandler:
             clock.check()  # the clock may have jumped within the last second
             now_ms, back_ms = self._context.now_ms(), clock.set_back_ms
             # If the broker's clock is in doubt, answer `Unavailable`, so that the sender retries.
-            # After the clock was set back, do that only if the batch would have been acceptable by
-            # the time before the jump. Otherwise the retries would block the sender's Outbox for
-            # nothing.
+            # If the doubt is that the clock was set back, do so only if the batch's times would
+            # have been acceptable before the clock was set back. Otherwise the retries would block
+            # the sender's Outbox for nothing.
             if clock.expiry_paused or (back_ms and _is_timely(header, now_ms + back_ms)):
                 raise Unavailable(f"{error}; the broker's clock may be the wrong one") from error
             _check_times(header, now_ms, clock.unconfirmed_ms)

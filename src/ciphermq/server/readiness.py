@@ -21,8 +21,8 @@ def why_tls_refuses_all(state: TlsState, now_ms: int) -> str | None:
     clients are still served, unless the faulty CA has issued the broker's certificate.
     """
     authorities = state.verifier.authorities
-    # Report an expired CA before an expired server certificate. The CA's certificates have expired
-    # with it, and advice to renew them would not help.
+    # Report an expired CA before an expired server certificate. The certificates that the CA has
+    # issued have expired along with it, and advice to renew them would not help.
     if any(_invalid_ca(each, now_ms) for each in authorities):
         issuers = [each for each in authorities if names.issued_by(state.certificate, each)]
         if fault := _first_if_all([_invalid_ca(each, now_ms) for each in issuers]):

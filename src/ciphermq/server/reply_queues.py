@@ -2,12 +2,12 @@
 
 A client creates a reply queue for the replies that it awaits, and deletes the queue when it closes.
 A client that is killed can't do that, and nobody else will consume the queue, since each connection
-has one of its own. The dead letters of a reply queue are deleted after it: they are messages that
-its client could not open.
+has one of its own. After a reply queue is deleted, its dead letters are deleted too. They are
+replies that its client could not decrypt or verify.
 
 In a cluster, each new queue costs RabbitMQ a Raft group, and its name stays in RabbitMQ's memory.
 So when a client closes, a cluster's server keeps the client's reply queue, and gives it to that
-client's next connection. Only the server to which the queue was returned hands it out, so two
+client's next connection. Only the server that has kept the queue hands it out again, so two
 connections never get the same queue.
 """
 
@@ -53,7 +53,10 @@ class ReplyQueues:
         self.note(queue)
 
     def unused(self, engine: Engine, wanted: str) -> str | None:
-        """Return a queue kept for reuse that can replace the new reply queue `wanted`, or None."""
+        """Return a reply queue that its owner can reuse instead of declaring the queue `wanted`.
+
+        Returns None if this server has kept no queue for that client.
+        """
         returned = self._returned.get(reply_queue_owner(wanted) or "", {})
         return next((name for name in reversed(returned) if engine.queue(name) is not None), None)
 

@@ -1,9 +1,10 @@
 """Withholds a group's key record after a restore from a backup, if it could endanger a sender.
 
-A member that was added after the backup has the group key of the restored record, but the record
-doesn't list that member's certificate. If that certificate is stolen and revoked, a sender can't
-tell from the record that the thief has the group key. So a sender that knows of a revocation newer
-than a restored record must wait for the owner's next record.
+A member that joined the group after the backup has the group key that the restored record names,
+but the record doesn't list that member's certificate. If that member's identity is stolen and its
+certificate revoked, a sender can't tell from the record that the thief has the group key. So if a
+sender knows of a revocation that is newer than the restored record, it must wait until the group's
+owner has signed a new record.
 """
 
 from __future__ import annotations
@@ -25,8 +26,8 @@ from ciphermq.server.catalog.interface import Catalog
 RESTORED_GROUPS: Final = "restored-groups.json"
 """The file in the data directory that records which groups' key records came from a backup.
 
-It contains ``null`` from a restore until the broker's next start, and afterwards the version that
-each group's record had at that start.
+A restore writes ``null`` into the file. The broker's next start replaces that with the version of
+each group's record at that time.
 """
 
 _log = get_logger("server")
@@ -54,7 +55,8 @@ def _read(path: Path) -> dict[str, int] | None:
         return {}
     except OSError as error:
         # Don't advise deleting the file. It may be intact, and without it the broker would no
-        # longer withhold the group records from the backup.
+        # longer know which groups' key records came from a backup, and would serve them to all
+        # senders.
         raise StoreError(
             f"{path} can't be read ({error.strerror or error}). Check the disk and the file's "
             "owner, then try again"
@@ -84,16 +86,17 @@ class RestoredGroups:
             try:
                 await in_thread(_write, path, versions)
             except OSError as error:
-                # A broker with a full disk must start. The file still contains ``null``, which
-                # means that all groups count as restored. So the next start treats these records,
-                # and any newer ones, as coming from the backup.
+                # Only warn, because a broker must start even if its disk is full. The file still
+                # contains ``null``, which means that all groups count as restored. So the next
+                # start treats these records, and any newer ones, as coming from the backup.
                 _log.warning("the list of restored groups can't be written", reason=str(error))
         self._versions = versions
 
     def check(self, name: str, stored: bytes, revoked_ms: int) -> None:
-        """Raise `Unavailable` if the record `stored` is a restored one and predates `revoked_ms`.
+        """Raise `Unavailable` if a group's key record is from a backup, and may be out of date.
 
-        `revoked_ms` is the time of the latest revocation that the sender knows of.
+        `stored` is the record. It may be out of date if it was signed before `revoked_ms`, the time
+        of the latest revocation that the sender knows of.
         """
         if name not in self._versions:
             return

@@ -1,4 +1,4 @@
-"""A client's connection: passes each frame to its handler, and closes in order.
+"""A client's connection: passes each frame to its handler, and shuts down gracefully.
 
 The path of a publish: `Session._on_frame`, `PublishHandler.publish`, `Engine.publish`; once the
 batch is durable, `PublishHandler._on_outcome`, and a CONFIRM by `ConfirmBatcher`.
@@ -87,9 +87,8 @@ class Session:
         self._writable = asyncio.Event()
         self._closing = False
         self._other_clock_ms: int | None = None
-        """The client's time minus the broker's monotonic time, or None.
-
-        It is set only while the client's clock disagrees with the time in the broker's HELLO.
+        """The client's time minus the broker's monotonic time, if the client's clock disagreed with
+        the time that the broker sent in its HELLO. Otherwise None.
         """
         self.publishing = PublishHandler(
             context, connection, client, self._read_pause, self._close_if_done, self._fail
@@ -207,7 +206,7 @@ class Session:
             self.connection.send(Reconnect(reason=reason, now_ms=self._context.now_ms()))
 
     def follow_store(self) -> None:
-        """Ask the client to reconnect after a loss of data, which only a HELLO can report."""
+        """Ask the client to reconnect, so that the next HELLO tells it of a loss of data."""
         if self.connection.open:
             self.connection.send(Reconnect(reason="a queue has lost its messages"))
 

@@ -70,11 +70,12 @@ class TlsReloader(Reloader):
         copies: Sequence[Path] = (),
         renewed: Path | None = None,
     ) -> None:
-        """Read the files; raise as `load` does.
+        """Read the certificate files. Raises the same errors as `tls_state.load`.
 
         Changes are recorded in `audit`. `cache` is the file for the CRLs in use (see
-        `crl_cache_path`), and `copies` are the places for its copy (see `copy_paths`). `renewed` is
-        the file for a renewed certificate (see `tls_state.renewed_path`).
+        `crl_cache_path`), and `copies` are the possible paths of a spare copy of that file (see
+        `copy_paths`). `renewed` is the file for a renewed certificate (see
+        `tls_state.renewed_path`).
         """
         super().__init__("the certificate files")
         self._audit = audit or NoTrail()
@@ -144,8 +145,8 @@ class TlsReloader(Reloader):
     ) -> bool:
         """Merge `crls` with the CRLs in use; return whether a CRL or a revocation has changed.
 
-        `client` is the client that sent the CRLs, or empty if another server did. `store` becomes
-        the cache file if the reloader has none yet.
+        `client` is the client that sent the CRLs, or empty if another server did. If this object
+        has no cache file for CRLs yet, it uses the path `store` from now on.
         """
         async with self._changing:
             verifier = self.current.verifier
@@ -189,9 +190,9 @@ class TlsReloader(Reloader):
             return state
         write_copy(self._copies, crls)
         try:
-            # Some CRLs are kept but not in use, such as those dated in the future. Write them to
-            # their own file first. One of them may have been in use until now, and writing the
-            # cache would overwrite its only copy.
+            # Write the CRLs that are kept but not in use, such as those dated in the future, to
+            # their own file first. One of them may have been in use until now. The cache then has
+            # its only copy, which the next line overwrites.
             write_set_aside(self._cache, self._copies, crls)
             crl_file.write(self._cache, crls)
             self._on_disk = crls
@@ -243,9 +244,10 @@ class TlsReloader(Reloader):
         return True
 
     def _has_due_crl(self) -> bool:
-        """Whether a CRL that is not in use has become valid, and should replace the one in use.
+        """Whether the CRL in use should now be replaced by one that has become valid meanwhile.
 
-        Such a CRL is in `crl_path`, or was kept earlier, for example because of a future date.
+        The other CRL is in the file `crl_path`, or was kept for later, for example because it was
+        dated in the future.
         """
         in_use = self.current.verifier.revocation_lists
         return (
@@ -294,9 +296,9 @@ class TlsReloader(Reloader):
             return []  # the failed reload has already logged this error
 
     def _keep_for_restart(self, verifier: ChainVerifier, in_file: Sequence[RevocationList]) -> None:
-        """Save the CRLs in use for the next start, if `crl_path` alone wouldn't reproduce them.
+        """Save the CRLs for the next start, if the file `crl_path` alone wouldn't restore them.
 
-        Does nothing if the reloader has a cache, which saves them anyway.
+        Does nothing if the server has a CRL cache, because the CRLs are then saved anyway.
         """
         crls = verifier.revocation_lists
         if self._cache is not None or self._renewed is None:
@@ -307,7 +309,7 @@ class TlsReloader(Reloader):
                 crl_file.write(cache, crls)
 
     async def _changed_meanwhile(self, stamps: _Stamps) -> bool:
-        """Whether the files were replaced while they were read; if so, schedule another check."""
+        """Whether the certificate files changed during this reload; if so, schedule another one."""
         if await asyncio.to_thread(self._stamps) == stamps:
             return False
         self._seen = ()  # so that any files look new at the next check
@@ -315,7 +317,11 @@ class TlsReloader(Reloader):
         return True
 
     def _load(self, stamps: _Stamps) -> tuple[TlsState, ChainVerifier]:
-        """Return the new state, and a verifier with only the CRLs of `crl_path`."""
+        """Read the certificate files; return the new state and a second verifier.
+
+        The second verifier has only the CRLs from the file `crl_path`, and none from clients or
+        other servers.
+        """
         new = load(self._files, tls_1_2=self._tls_1_2, renewed=self._renewed)
         of_files, now_ms = new.verifier, self._now_ms()
         # A server with a CRL cache may be using newer CRLs than those in the file `crl_path`, so

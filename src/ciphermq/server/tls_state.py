@@ -32,7 +32,9 @@ from ciphermq.transport import tls
 RENEWED: Final = "renewed-server.crt"
 
 RENEWAL_OVERDUE: Final = 6 * 3600  # limit
-"""Seconds without a new CRL after which a broker warns, if certificates renew themselves."""
+"""With automatic renewal of certificates, the CA sends the broker new CRLs regularly. The broker
+warns if it has received none for this many seconds.
+"""
 
 _TIMER_WAIT: Final = 2 * 3600
 """Seconds after a server's start in which it doesn't warn that a new CRL is overdue. The CA sends
@@ -47,7 +49,9 @@ class TlsState(NamedTuple):
     verifier: ChainVerifier
     certificate: x509.Certificate
     files: TlsSection
-    """The paths that were read. `cert_path` may be the path of a renewed certificate."""
+    """The paths of the files that were read. If the server's certificate was renewed into another
+    file, `cert_path` names that file instead of the configured one.
+    """
     stray_key: str | None
     """A warning for the operator if the CA's private key is in the server's directory."""
     in_context: tuple[RevocationList, ...] = ()
@@ -78,10 +82,11 @@ class TlsState(NamedTuple):
             self.check_dates(path, now_ms, lists=lists)
 
     def check_dates(self, path: Path, now_ms: int, *, lists: bool = True) -> None:
-        """Refuse files that no client could connect with: the clock is wrong, or they expired.
+        """Raise an error if the clock is wrong, or if a certificate or a CRL has expired.
 
-        `path` is the certificate's file, for error messages. Without `lists`, CRLs are not checked.
-        Raises `ClockWrong`, `CertificateError` or `RevocationListStale`.
+        No client could connect in these cases. `path` is the certificate's file, for error
+        messages. Without `lists`, CRLs are not checked. Raises `ClockWrong`, `CertificateError` or
+        `RevocationListStale`.
         """
         start_ms = dates.to_ms(self.certificate.not_valid_before_utc)
         expiry_ms = dates.to_ms(self.certificate.not_valid_after_utc)

@@ -1,9 +1,9 @@
 """Transient batches: they go from their publisher to a consumer, and never to the disk.
 
-Requests with ``durable=False`` and their replies are published this way. Such a batch has passed
-every check of a publish. It goes to a consumer of its queue as an ordinary DELIVER, within that
-consumer's credit, so a receiver of any version takes it. While no consumer has credit, it waits
-here, ahead of the stored messages.
+Requests with ``durable=False`` and their replies are published this way. Such a batch is checked
+like any other publish. It then goes to a consumer of its queue as an ordinary DELIVER, within that
+consumer's credit, so receivers of older releases can take it too. While no consumer has credit, it
+waits here, ahead of the stored messages.
 
 A transient batch is delivered at most once. In every case in which a stored message would be
 requeued or dead-lettered, a transient message is dropped, and its publisher gets a DROPPED frame.
@@ -52,7 +52,8 @@ Messages that a consumer takes at once don't count.
 TRANSIENT_REPLY_WAIT: Final = 60  # limit
 """Seconds for which a non-durable reply waits in a reply queue that has no consumer.
 
-A client starts its consumer with its first request, so after this time it must have gone.
+A client starts to consume replies when it sends its first request. So if there is still no consumer
+after this time, the client must be gone.
 """
 
 FIRST_TAG: Final = FIRST_TRANSIENT_TAG
@@ -60,14 +61,17 @@ FIRST_TAG: Final = FIRST_TRANSIENT_TAG
 _OVERHEAD: Final = limits.KIB
 """The memory that a waiting, non-durable batch takes in addition to its sealed bytes."""
 _SWEEP: Final = 1.0
-"""Seconds between checks whether waiting, non-durable batches have expired or can be delivered."""
+"""Seconds between two passes that deliver the waiting non-durable batches, or drop those that have
+expired.
+"""
 
 
 @runtime_checkable
 class SharesCredit(Protocol):
-    """An engine that lets its consumers' credit be used for batches that are never stored.
+    """An engine whose consumers can also be sent batches that bypass the engine and the disk.
 
-    That is possible if all of the engine's consumers are in this process.
+    Such a batch uses up the consumer's credit, as any delivery does. An engine can offer this only
+    if all of its consumers are in this process.
     """
 
     def take_credit(self, consumer: int, messages: int) -> bool:
@@ -252,8 +256,8 @@ class TransientQueues:
         if not queue.consumers and (
             _is_deserted(queue)
             or self._engine.queue(queue.name) is None
-            # A reply queue may wait for its consumer, but only for a while. Otherwise replies to
-            # killed clients would fill the memory that all queues share.
+            # A reply may wait in a reply queue that has no consumer yet, but only for a while.
+            # Otherwise replies to killed clients would fill the memory that all queues share.
             or self._now_ms() - batch.published_ms > TRANSIENT_REPLY_WAIT * 1000
         ):
             return NoConsumer(f"nobody consumes the queue {queue.name!r} any more")

@@ -47,7 +47,9 @@ class ClientRules(NamedTuple):
     If so, the supervisor must be asked about each client, because it counts across all workers.
     """
     admission: Admission
-    """The `Admission` that each admitted client gets, unless authentication or DNS adds to it."""
+    """The `Admission` for each client of this virtual host. The authentication service or a reverse
+    DNS lookup may add to it for a single client.
+    """
 
 
 class ClientRulesByVhost(dict[str, ClientRules]):
@@ -231,7 +233,8 @@ class AdmissionController:
         old, service = self._authenticator, self._configuration.auth
         self._authenticator = Authenticator(service) if service is not None else None
         if old is not None:
-            # Close the old authentication client only after its requests in flight have finished.
+            # Close the old HTTP client only after a delay, so that its requests in flight can
+            # finish.
             task = asyncio.get_running_loop().create_task(old.close(limits.PROXY_AUTH_TIMEOUT))
             self._closing.add(task)
             task.add_done_callback(self._closing.discard)

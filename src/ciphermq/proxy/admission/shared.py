@@ -135,8 +135,9 @@ def _has_writer(table: TableReader) -> bool:
 class SharedHealth(Health):
     """Backend health, merged from all workers.
 
-    Each worker counts the changes in each backend's health. A higher count means newer information,
-    so a worker adopts the state and the count of another worker whose count is higher.
+    Each worker counts the changes in each backend's health. A higher count means newer information.
+    So if another worker has a higher count for a backend, this worker copies that worker's state
+    and count.
     """
 
     def __init__(self, table: SharedTable) -> None:

@@ -32,7 +32,9 @@ HEAD: Final = Struct(">BHI")
 Data = bytearray | bytes
 
 _LONGEST: Final = 8
-"""The most frames in one repetition of a pattern. A delivery and its acknowledgement take four."""
+"""The most frames that a repeating pattern of frame sizes can have. For comparison, a message and
+its acknowledgement make a pattern of four frames.
+"""
 _REPEATS: Final = 8
 """A pattern of frame sizes is used only if the data is long enough for this many repetitions."""
 _MOST_REPEATS: Final = 8192
@@ -84,7 +86,10 @@ class FramePattern:
         return None
 
     def leap(self, data: Data, at: int, size: int) -> tuple[int, int]:
-        """Skip whole repetitions from `at`. Return the new offset and the number of frames."""
+        """Skip as many whole repetitions of the pattern as possible, starting at offset `at`.
+
+        Return the new offset and the number of frames skipped.
+        """
         head = bytes(data[at : at + 7])
         # The data can begin in the middle of the pattern. In that case, rotate the pattern to
         # match.
@@ -212,8 +217,11 @@ With fewer messages, compiling would cost more time than it saves.
 
 @lru_cache(64)
 def _messages(method: bytes, header: bytes, bodies: frozenset[int]) -> re.Pattern[bytes]:
-    """Compile a regular expression for messages with these method and header frames and one of
-    these bodies."""
+    """Compile a regular expression that matches `_AT_ONCE` messages in a row.
+
+    Each message must have a method frame and a header frame that begin with the bytes `method` and
+    `header`. Its body frame must begin with one of the frame headers in `bodies`.
+    """
     end = re.escape(bytes([END]))
     one = b"".join(re.escape(head) + _payload(head) + end for head in (method, header))
     by_beginning: dict[bytes, list[bytes]] = {}
@@ -239,8 +247,8 @@ _BODIES: Final[dict[int, int]] = {}
 """A cache of the lengths of body frames.
 
 The key is an 8-byte integer: the previous frame's end byte, then the body frame's header. All
-sessions share this cache and `_LENGTHS`, because they have the same size limit and sizes tend to
-repeat.
+sessions share this cache and `_LENGTHS`, because all sessions have the same limit on a frame's
+size, and the same sizes tend to recur.
 """
 
 

@@ -41,7 +41,9 @@ _CLOSING: Final = {
     bytes((0, CLASS_CONNECTION, 0, CLOSE_OK)): CLOSE_OK,
 }
 _MIN_FAST_CHUNK: Final = 1024
-"""Chunks up to this size are checked frame by frame, without the fast paths."""
+"""If a chunk of received data has at most this many bytes, the scanner checks it frame by frame,
+and doesn't try the fast paths that skip many frames at once.
+"""
 _MIN_SKIPPED: Final = 24
 """If the fast paths skip fewer frames than this in a chunk of data, they aren't paying off.
 
@@ -309,7 +311,7 @@ class Scanner:
             self._head = bytes(data[at:size])
 
     def _join(self, data: bytearray | bytes, size: int) -> int:
-        """Continue a frame of which the previous chunk held only the first few bytes.
+        """Continue with a frame whose first few bytes came at the end of the previous chunk.
 
         Return the offset in `data` at which the frame ends. The offset exceeds `size` if the frame
         doesn't end in this chunk.
@@ -391,8 +393,9 @@ class Scanner:
     def _to_method(self, data: bytearray | bytes, at: int, size: int) -> int:
         """Check frames one by one up to the next method frame, and return its offset.
 
-        At most four frames are checked. A method frame at offset 0 is passed over, because the fast
-        path `FrameShape` must also read the byte before the frame, which is not in this chunk.
+        At most four frames are checked. The fast path `FrameShape` starts at the returned offset,
+        and also reads the byte before it. So a method frame at offset 0 doesn't count, because that
+        byte is not in this chunk.
         """
         for _ in range(4):
             if size - at < 8 or (at and data[at] == METHOD):

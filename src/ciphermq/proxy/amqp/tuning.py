@@ -54,8 +54,9 @@ def least(one: int, other: int) -> int:
 def fit(agreed: Tune, offered: Tune, allowed: Tune) -> Tune:
     """Lower the limits that a client `agreed` to, so that its broker allows them.
 
-    Only values within what the proxy `offered` are lowered. A client that asked for more is refused
-    by the broker, as it would be on a direct connection.
+    `allowed` has the broker's limits. A value is lowered only if the client kept to what the proxy
+    had `offered`. If the client asked for more than that, its value is passed on for the broker to
+    refuse, as on a direct connection.
     """
     return Tune(
         _fitted(agreed.channel_max, offered.channel_max, allowed.channel_max),

@@ -135,8 +135,9 @@ async def set_tls_file(proxy: ControlledProxy, call: ParsedCommand) -> None:
     """Set or reload a PEM file; ingress is from clients, egress to brokers.
 
     The file must exist, in PEM and without a passphrase. To read a renewed file, repeat the command
-    or reload the configuration. A chain begins with the key's own certificate. When both files are
-    renewed, the proxy uses the old pair until it has read the second one.
+    or reload the configuration. A certificate chain must begin with the certificate that belongs to
+    the key. When the chain and the key are renewed one after the other, the proxy keeps using the
+    old pair until it has read both new files.
     """
     member, side = _FILES[call.keywords[2]], _side(call)
     path = await _pem(call["file"], member)
@@ -144,9 +145,9 @@ async def set_tls_file(proxy: ControlledProxy, call: ParsedCommand) -> None:
         before: TlsSettings = getattr(proxy.configuration, side)
         after = replace(before, **{member: path})
         # Operators renew a working key and certificate one file at a time, so the two files briefly
-        # don't match, and that must be accepted. So refuse a mismatch only while the pair is being
-        # set up, when the previous files were incomplete or didn't match either. A command that
-        # merely reloads a file from the same path is not checked.
+        # don't match, and that must be accepted. So refuse a mismatch only if there was no working
+        # pair before, because a file was missing or the two didn't match. A command that merely
+        # reloads a file from the same path is not checked.
         matters = bool(after.key_file and after.chain_file) and after != before
         if matters and await asyncio.to_thread(_is_mismatched, before):
             await asyncio.to_thread(tls.check_pair, after.chain_file, after.key_file)

@@ -165,7 +165,10 @@ class ParsedCommand:
             self._words[element.argument] = list(words)
 
     def convert(self, many: Collection[str]) -> None:
-        """Convert the arguments to values. Raises `ProxyError` if one is invalid."""
+        """Convert the arguments' words to values. Raises `ProxyError` if a word is invalid.
+
+        The arguments that are named in `many` get a list of values.
+        """
         for name, words in self._words.items():
             kind = KINDS.get(name, (_name, ""))[0]
             spoken = name.replace("_", " ").capitalize()

@@ -16,18 +16,20 @@ from ciphermq.proxy.model import Backend, Configuration, Farm, Target
 from ciphermq.proxy.selectors import PARTITIONS, SELECTORS
 
 PROXY_COMMANDS_APART: Final = 1.0
-"""How long a command waits for a backend or farm that it names and that doesn't exist yet.
+"""If a command names a backend or farm that doesn't exist yet, it waits this many seconds for
+another command to add it.
 
 A script may start its commands together, so they can arrive in any order.
 """
 
 
 async def _wait_until(proxy: ControlledProxy, ready: Callable[[Configuration], bool]) -> None:
-    """Wait until `ready` is true of the configuration. Give up when other commands have stopped
-    changing the configuration, or after a timeout.
+    """Wait until `ready` returns true for the proxy's configuration.
 
-    Set-up scripts of amqpprox start a program for each command, all at once, so the command that
-    adds a farm may arrive before those that add its backends.
+    Give up when other commands have stopped changing the configuration, or after a timeout.
+
+    Set-up scripts that were written for amqpprox run all their commands at once, each in a process
+    of its own. So the command that adds a farm may arrive before those that add its backends.
     """
     loop, before = asyncio.get_running_loop(), proxy.configuration
     last = loop.time() + limits.PROXY_CONTROL_TIMEOUT
@@ -68,8 +70,8 @@ async def _backend(call: ParsedCommand) -> Backend:
 async def add_backend(proxy: ControlledProxy, call: ParsedCommand) -> None:
     """Adding the same broker again is no error, but adding a different one under that name is.
 
-    With SEND-PROXY, each connection to the broker begins with a PROXY header of version 1, and with
-    SEND-PROXY-V2 with one of version 2.
+    With SEND-PROXY, each connection to the broker begins with a PROXY header of version 1. With
+    SEND-PROXY-V2, the header has version 2.
     """
     await proxy.change(changes.AddBackend(await _backend(call)))
 

@@ -138,8 +138,8 @@ def rule(usage: str, said: str | None = None) -> Callable[[_Do], _Do]:
     `ProxyError` if the command fails.
 
     The command's line of help is the first line of the function's docstring. A function that serves
-    several commands has one decorator for each, and each passes its own line of help as `said`. The
-    lowest decorator adds its command first.
+    several commands has one decorator for each command, and each decorator passes that command's
+    line of help as `said`. The commands are registered from the bottom decorator upwards.
     """
 
     def add(do: _Do) -> _Do:

@@ -39,7 +39,8 @@ async def pause_vhost(proxy: ControlledProxy, call: ParsedCommand) -> None:
     """Pause a vhost: hold new clients in their handshake, and stop reading from connected ones.
 
     Data from connected clients is no longer forwarded. Data from brokers still is, and heartbeats
-    continue. New clients are refused (320) after `paused_hold` seconds (TIMEOUT PRINT).
+    continue. A new client that has waited for `paused_hold` seconds is refused with reply code 320.
+    TIMEOUT PRINT shows that time.
     """
     await proxy.change(changes.SetPaused(call["vhost"], True))
 
@@ -48,9 +49,9 @@ async def pause_vhost(proxy: ControlledProxy, call: ParsedCommand) -> None:
 async def unpause_vhost(proxy: ControlledProxy, call: ParsedCommand) -> None:
     """Resume a vhost: connect its waiting clients, and close its older sessions.
 
-    Sessions from before the pause are closed (320), so that their clients reconnect to the vhost's
-    current target. Data that they sent during the pause goes to their broker if the vhost is still
-    mapped to that broker, and is dropped otherwise.
+    Sessions from before the pause are closed with reply code 320, so that their clients reconnect
+    to the vhost's current target. Data that such a client sent during the pause is forwarded to its
+    broker if the vhost is still mapped to that broker, and is dropped otherwise.
     """
     await proxy.change(changes.SetPaused(call["vhost"], False))
 

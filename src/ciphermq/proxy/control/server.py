@@ -167,8 +167,8 @@ class ControlConnection:
         """Add the command to the audit trail.
 
         Programs often repeat commands that only show something, or that report the progress of a
-        vhost's move. So such commands are counted for each client, instead of getting an entry
-        each.
+        vhost's move. Such commands are only counted for each client, so that they don't fill the
+        trail with entries.
         """
         audit, by = self._proxy.audit, _user(writer)
         command = " ".join(map(quote, words))

@@ -343,8 +343,9 @@ class AmqpClient(asyncio.Protocol):
                 stop = start + FRAME_OVERHEAD + size
                 if kind not in _KINDS:
                     raise AmqpFault(501, f"{self.address!r} does not speak AMQP 0.9.1")
-                # Check methods against the maximum, not against the agreed frame size, because the
-                # methods before Tune may be longer than the size that is agreed later.
+                # Check a method frame against the largest possible size, not against `frame_max`.
+                # The broker's first methods arrive before a frame size is agreed, and may be longer
+                # than that size.
                 most = MOVE_FRAME_MAX if kind == _METHOD_FRAME else self.frame_max
                 if size + FRAME_OVERHEAD > most:
                     raise AmqpFault(501, f"{self.address!r} sent a frame of {size:,} bytes")

@@ -1,17 +1,18 @@
 """Temporary virtual hosts that hold messages while a vhost moves to another broker.
 
-To *set aside* messages is to move them into such a virtual host (with the prefix `ASIDE`), which
-has a queue for each queue that needs one. No client has access to it, and the moved vhost's
-policies and limits don't apply. When a move is continued, the set-aside messages are moved before
-those still in their queue. When a move is undone, they come last: the messages still at the source
-are set aside, the target's messages go back into the queue, and then the set-aside messages follow.
+To *set aside* messages is to move them into the temporary virtual host whose name begins with
+`ASIDE`. It has one queue for each original queue whose messages are set aside. No client has access
+to it, and the moved vhost's policies and limits don't apply. When an interrupted move is continued,
+the set-aside messages are moved before those still in their queue. When a move is undone, the
+set-aside messages come last: the messages still at the source are set aside, the target's messages
+go back into the queue, and then the set-aside messages follow.
 
 A second temporary virtual host (`LEFT`) holds the messages that the target refuses because they are
 too large or their queue is full. The other messages are moved regardless.
 
 A third (`KEPT`) is for queues that would expire while a move is interrupted. It holds the messages
-that such a queue has received from the other broker so far. When the move resumes, these messages
-go back into their queue before any more messages are moved there.
+that had already been moved into such a queue. When the move resumes, these messages go back into
+their queue before any more messages are moved there.
 """
 
 from __future__ import annotations
@@ -56,8 +57,9 @@ async def open_temporary(broker: MoveEnd, prefix: str, vhost: str, queue: str) -
 async def keep(link: AmqpClient, queue: str, messages: Sequence[MovedMessage]) -> None:
     """Store `messages` in a `queue` of a temporary virtual host, and close the connection.
 
-    Each message is wrapped, so that the broker doesn't act on its properties (see `message`). This
-    waits until the broker has confirmed all messages. Raises `MoveError` or `TransportError`.
+    Each message's properties are packed into one header, so that the broker doesn't act on them
+    (see `MovedMessage.wrapped`). This waits until the broker has confirmed all messages. Raises
+    `MoveError` or `TransportError`.
     """
     waiting = set(range(1, len(messages) + 1))
     done = asyncio.get_running_loop().create_future()

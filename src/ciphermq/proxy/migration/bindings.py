@@ -27,15 +27,17 @@ def canonical_arguments(binding: Json) -> str:
 
 
 def odd(bindings: list[Json]) -> list[Json]:
-    """Return the bindings whose argument types would be lost if they were copied through the
-    API.
+    """Return the bindings that the management API can't copy exactly.
+
+    The API reports a binding's arguments as JSON, which loses some of their AMQP types.
     """
     return [each for each in bindings if not field_tables.is_plain(each.get("arguments") or {})]
 
 
 async def find_types(vhost: str, source: MoveEnd, target: MoveEnd, bindings: list[Json]) -> Types:
-    """Find out the AMQP types of these bindings' arguments. Arguments whose types can't be
-    determined are missing from the result.
+    """Find out the AMQP types of these bindings' arguments, which the management API omits.
+
+    Arguments whose types can't be determined are missing from the result.
     """
     if not bindings:
         return {}

@@ -44,7 +44,9 @@ class MoveEnd:
         self.impersonator = False
         self.identity = self.version = ""
         self.ours: set[str] = set()
-        """The broker's names for the move's AMQP 1.0 connections, which `link` doesn't track."""
+        """The names under which the broker lists the move's own AMQP 1.0 connections. These
+        connections are not opened with `link`, so they must be recorded separately.
+        """
         self._links: weakref.WeakSet[AmqpClient] = weakref.WeakSet()
 
     def __str__(self) -> str:
@@ -115,9 +117,10 @@ class MoveEnd:
         if the login would become too long. So connections are also recognised by address: `proxied`
         lists, for each of the proxy's clients, the addresses by which the broker may know it.
 
-        A broker without statistics reports only a connection's name, which begins with the peer's
-        address. Behind NAT, none of those addresses is in `proxied`. In that case, return all
-        connections if the broker has more of them than the proxy has clients, and otherwise none.
+        A broker whose statistics are disabled reports only a connection's name, which begins with
+        the peer's address. If there is NAT between the proxy and the broker, none of those
+        addresses is in `proxied`. In that case, return all connections if the broker has more of
+        them than the proxy has clients, and otherwise none.
         """
         clients = (
             await self.clients(vhost) if self.api.stats_disabled else await self._unmarked(vhost)
@@ -129,9 +132,10 @@ class MoveEnd:
         return clients if len(clients) > len(proxied) else []
 
     async def _unmarked(self, vhost: str) -> list[Json]:
-        """Return the connections that the proxy has not marked with `amqpprox_client`.
+        """Return the connections that lack the client property `amqpprox_client`.
 
-        The move's own connections are left out.
+        The proxy adds that property to the connections that it forwards. The move's own connections
+        are left out of the result.
         """
         return [
             each

@@ -1,11 +1,11 @@
 """Fills a queue at the target beyond its length limit.
 
 A queue with a length limit can hold more than the limit, because its consumers' unacknowledged
-messages are requeued when their connections end. To reproduce that, the move fills the new queue up
-to its limit, and then fetches a message from the head for each message that it adds at the tail.
-When all messages are there, the move closes the connection that holds the fetched ones, and the
-broker requeues each in its place. The move uses Basic.Get rather than a consumer, because an
-auto-delete queue is deleted with its last consumer.
+messages are requeued when their connections end. The move must get all of those messages into the
+new queue. So it fills the new queue up to its limit. Then it makes room for each further message by
+fetching one from the head, without acknowledging it. When all messages are there, the move closes
+the connection that holds the fetched ones, and the broker requeues each in its place. The move uses
+Basic.Get rather than a consumer, because an auto-delete queue is deleted with its last consumer.
 """
 
 from __future__ import annotations
@@ -39,8 +39,9 @@ class QueueCapacity:
         self._most = math.inf if queue.capacity is None else queue.capacity
         self._most_bytes = math.inf if queue.capacity_bytes is None else queue.capacity_bytes
         self._free = self._most - before
-        # If the target queue already holds messages, their size is unknown. So start with no free
-        # bytes. Each message that the move fetches from the queue then frees its own size.
+        # If the target queue already holds messages, their size is unknown, so assume that no bytes
+        # are free. Each message that the move later fetches from the queue adds its size to the
+        # free bytes.
         self._free_bytes = 0 if before and queue.capacity_bytes is not None else self._most_bytes
         self.window = migration_limits.MOVE_PREFETCH
         """How many messages may be published to the queue and not yet confirmed."""
@@ -61,8 +62,9 @@ class QueueCapacity:
         await self._link.call(methods.AmqpConsume(queue=self._queue), spec.Basic.ConsumeOk)
 
     def take(self, size: int) -> bool:
-        """Reserve capacity for a message of `size` bytes, and return True. If there is not enough,
-        wake `make` to free some, and return False.
+        """Reserve capacity for a message of `size` bytes; return whether there was enough.
+
+        If there wasn't, this wakes the task that runs `make`, which frees some capacity.
         """
         if self._free < 1 or self._free_bytes < size:
             self._wanted = size
@@ -87,10 +89,10 @@ class QueueCapacity:
                 answer: object = await self._link.call(get, spec.Basic.GetOk, spec.Basic.GetEmpty)
                 if isinstance(answer, spec.Basic.GetEmpty):
                     # The target queue had no message to fetch. If all published messages had
-                    # already reached it, the queue really is empty. Then let the next message be
-                    # published whatever its size, because the queue itself refuses a message that
-                    # is too large. Otherwise wait for the published messages to arrive, and try
-                    # again.
+                    # already reached it (`before`), the queue really is empty. In that case let the
+                    # next message be published whatever its size, and leave it to the queue to
+                    # refuse a message that is too large. If some messages were still on their way,
+                    # wait for them and try again.
                     if before:
                         self._free, self._free_bytes = (
                             self._most,
@@ -119,8 +121,9 @@ async def free_capacity(
 ) -> AsyncIterator[QueueCapacity]:
     """Let the target's queue be filled beyond its length limit while this context is active.
 
-    The `QueueCapacity` that is yielded makes room by fetching messages over `link`. They are
-    requeued at the end. `before` is the queue's initial number of messages.
+    The `QueueCapacity` that is yielded makes room by fetching messages over `link` without
+    acknowledging them. When the context ends, `link` is closed, and the broker requeues those
+    messages. `before` is the queue's initial number of messages.
     """
     capacity = QueueCapacity(link, queue, before)
     if queue.quorum_there:

@@ -1,4 +1,7 @@
-"""Adapts the definitions of an older RabbitMQ to what a newer one accepts. No I/O."""
+"""Adapts the queues and policies of an older RabbitMQ, so that a newer one accepts them.
+
+This module does no I/O.
+"""
 
 from __future__ import annotations
 
@@ -20,11 +23,12 @@ Instead = dict[str, dict[str, Json | None]]
 
 
 class Changes(msgspec.Struct, kw_only=True):
-    """How definitions change between source and target.
+    """The definitions (queues, policies and so on) that a move has to adapt for the target.
 
-    A newer RabbitMQ refuses some definitions of an older one. Definitions with an equivalent are
-    changed, and the others may be left behind. The move's record file keeps the original
-    definitions too, so that an undo can restore them at the old broker.
+    A newer RabbitMQ refuses some definitions of an older one. If the newer version has an
+    equivalent, the move uses that. Otherwise the user may choose to leave the definition behind.
+    The move's record file keeps the original definitions too, so that an undo can restore them at
+    the old broker.
     """
 
     there: Instead = msgspec.field(default_factory=dict)
@@ -77,9 +81,9 @@ def fit(wanted: Definitions, changes: Changes) -> Definitions:
             if instead is None:
                 known.pop(name, None)
             elif former is None or (
-                # Apply the recorded replacement, unless it is out of date. For example, a queue may
-                # have been redeclared with other properties since, and then keeps its new
-                # definition.
+                # Apply the replacement that an earlier attempt has recorded, unless the source's
+                # definition has changed since. For example, a queue that was redeclared with other
+                # properties keeps its new definition.
                 name in known and not (kind == "queues" and difference(former, known[name]))
             ):
                 known[name] = instead
@@ -116,8 +120,10 @@ def equal_policy(policy: Json) -> Json | None:
 
 
 def equal_queue(queue: Json) -> Json:
-    """Return the queue without its obsolete arguments: only older brokers support them, and they
-    don't affect its messages."""
+    """Return the queue's definition without the arguments that only older brokers support.
+
+    These arguments don't affect the queue's messages.
+    """
     arguments = queue.get("arguments") or {}
     kept = {name: value for name, value in arguments.items() if name not in _OLD_ARGUMENTS}
     return queue | {"arguments": kept}

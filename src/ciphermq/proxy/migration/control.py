@@ -112,8 +112,10 @@ class ProxyControl:
         await self.say("VHOST", "MOVING", vhost, shown.decode(errors="ignore"))
 
     async def unpause(self, vhost: str) -> None:
-        """Unpause the vhost, so that waiting clients continue. If the configuration file was up to
-        date, save it, so that a restarted proxy is not paused either.
+        """Unpause the vhost, so that waiting clients continue.
+
+        If the proxy's configuration file matched its running configuration before, also save the
+        change there. Otherwise a restarted proxy would pause the vhost again.
         """
         saved = await self.file_is_current()
         await self.say("VHOST", "UNPAUSE", vhost)

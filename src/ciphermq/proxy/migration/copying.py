@@ -62,7 +62,7 @@ async def copy_vhost(
 
 
 async def restore_queues(vhost: str, source: MoveEnd, target: MoveEnd) -> None:
-    """Recreate the queues that `target` has lost.
+    """Recreate at `target` the queues that `source` has, but that have vanished from `target`.
 
     A queue can vanish when its broker restarts, or when its last consumer ends.
     """

@@ -229,7 +229,7 @@ def may_shrink(queue: Json) -> bool:
 
 
 def expires_after(queue: Json) -> float | None:
-    """Return the seconds without use after which the broker deletes the queue, or None if never."""
+    """Return after how many unused seconds the broker deletes the queue, or None for never."""
     policy = queue.get("effective_policy_definition") or {}
     times = [(queue.get("arguments") or {}).get("x-expires"), policy.get("expires")]
     return min((each / 1000 for each in times if isinstance(each, int)), default=None)
@@ -259,10 +259,11 @@ def length_limit(queue: Json, bound: str = "max-length") -> int | None:
 def too_full(queue: Json, ready: int) -> str:
     """Return a description of the problem if the queue is too full to move, or else "".
 
-    A queue can hold more messages than its length limit allows. To reproduce that at the target,
-    the move has to fetch messages and requeue them. So a queue is too full if it exceeds its limit
-    and also drops requeued messages. `ready` is its number of messages, without unacknowledged
-    ones.
+    A queue can hold more messages than its length limit allows, because unacknowledged messages
+    don't count towards the limit. To get all of them into the target's queue, the move has to fetch
+    some messages from it and requeue them afterwards. That is impossible if the queue drops
+    requeued messages, so such a queue is too full as soon as it exceeds its limit. `ready` is the
+    queue's number of messages, without unacknowledged ones.
     """
     if keeps_requeued(queue):
         return ""

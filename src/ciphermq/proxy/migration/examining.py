@@ -1,9 +1,9 @@
 """Finds out before a move what the target would refuse.
 
-This module creates the definitions in a scratch virtual host at the target, which works for any
-version and settings of RabbitMQ. So problems show before any client is disconnected: an exchange
-type whose plugin is missing, a policy for a removed feature, an unreachable port, or messages over
-the size limit.
+This module creates the definitions in a scratch virtual host at the target, and sees which of them
+fail. That test works whatever the target's version and settings are. So problems show before any
+client is disconnected: an exchange type whose plugin is missing, a policy for a removed feature, an
+unreachable port, or messages over the size limit.
 """
 
 from __future__ import annotations
@@ -32,7 +32,8 @@ from ciphermq.proxy.migration.scratch import NO_QUEUE, scratch
 _CONNECTIONS_PER_QUEUE = 3
 """The connections that are needed to move one queue.
 
-One consumes, one publishes or makes room in a full queue, and one counts messages.
+One connection consumes from the source. Another publishes to the target, or makes room there if the
+queue is full. The third counts messages.
 """
 _LATE = 8.0
 _POLL_INTERVAL = 0.5
@@ -43,7 +44,11 @@ _SMALL = 1 << 20
 async def examine(
     vhost: str, source: MoveEnd, target: MoveEnd, missing: Definitions, counts: dict[str, int]
 ) -> TrialResult:
-    """Try the missing definitions at the target, and compare both sides' limits.
+    """Find out what the target would refuse, before the move begins.
+
+    `missing` holds the definitions that the source has and the target lacks. They are created as a
+    test, in a scratch virtual host at the target. The two brokers' limits on message size and
+    connections are compared too.
 
     `counts` has the number of messages in each queue. Raises `TransportError` if the target can't
     be reached over AMQP.
@@ -99,8 +104,8 @@ async def _compare_sizes(
     link = await source.link(vhost)
     try:
         if await takes(link, most + 1) is not None:
-            # The source refuses a message of that size too, so it can't hold one that is too large
-            # for the target.
+            # The source also refuses messages above the target's limit. So none of its messages can
+            # be too large for the target.
             return
     finally:
         await link.close()
@@ -156,7 +161,10 @@ _DEFAULT_MAX_MESSAGE: Final = 16 * limits.MIB
 
 @dataclass
 class TrialResult:
-    """The result of trying definitions at the target: what it refuses, and what to use instead."""
+    """The result of creating definitions at the target as a test.
+
+    It says which definitions the target refuses, and what to use instead.
+    """
 
     changes: Changes = field(default_factory=Changes)
     notes: list[str] = field(default_factory=list)
@@ -174,8 +182,9 @@ async def try_out(
 ) -> TrialResult:
     """Test the `missing` definitions in a scratch virtual host at the target.
 
-    Of similar definitions, only one is created. With `large`, also find the target's maximum
-    message size. Raises `TransportError` if the target can't be reached over AMQP.
+    If several definitions have the same settings, only one of them is created. With `large`, also
+    find the target's maximum message size. Raises `TransportError` if the target can't be reached
+    over AMQP.
     """
     found = TrialResult()
     async with scratch(target, vhost, like) as name:

@@ -1,11 +1,12 @@
-"""Keeps alive queues that expire when unused: `x-expires`, or `expires` in a policy.
+"""Keeps queues from expiring during a move, if they have `x-expires` or an `expires` policy.
 
 Moving a virtual host disconnects all its clients, so the broker would delete such a queue with its
-messages. A passive declare restarts a classic queue's timer, so the move repeats that at both
-brokers until clients are back. A consumer would also work, but a client's exclusive consumer keeps
-others out, and an auto-delete queue is deleted with its last consumer. For a quorum queue, only a
-consumer restarts the timer, so `KeepAliveConsumers` adds one that gets no messages. RabbitMQ from
-4.0 on supports such a consumer only in AMQP 1.0.
+messages. A passive declare restarts a classic queue's expiry timer. So the move declares the queue
+again and again, at both brokers, until the clients are back. A consumer would keep the queue alive
+too, but has two drawbacks: it can't be added while a client has an exclusive consumer, and ending
+it could delete an auto-delete queue. For a quorum queue, only a consumer restarts the timer, so
+`KeepAliveConsumers` adds one that gets no messages. RabbitMQ from 4.0 on supports such a consumer
+only in AMQP 1.0.
 """
 
 from __future__ import annotations

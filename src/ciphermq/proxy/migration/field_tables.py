@@ -1,9 +1,10 @@
 """Field tables with explicit types, for copying a binding's arguments exactly.
 
-The management API reports `5` for a number of any of nine types. It reports `"undefined"` for
-AMQP's void, with which a binding of a headers exchange tests only for a header's presence. A
-binding made from such a report may never match. This module lists the types that a reported value
-could have, and `bindings` finds the right one.
+RabbitMQ's management API reports arguments as JSON, without their AMQP types. So `5` may be a
+number of any of nine types. And the text `"undefined"` may be AMQP's void value, which makes a
+binding of a headers exchange test only whether a header is present. A binding made from such a
+report may never match. This module lists the types that a reported value could have, and `bindings`
+finds the right one.
 
 A typed value is a pair of RabbitMQ's name of the type and the value. A table is a list of names and
 typed values.
@@ -50,8 +51,8 @@ def is_plain(arguments: dict[str, Any]) -> bool:
 def possible(arguments: dict[str, Any]) -> Iterator[Table]:
     """Yield the field tables that the management API would report as the JSON `arguments`.
 
-    The likeliest come first. Most applications use one type for all their numbers, so those are the
-    tables with a single number type. At most `_MOST` tables are yielded.
+    The likeliest tables come first. These are the tables in which all numbers have the same type,
+    because most applications use only one. At most `_MOST` tables are yielded.
     """
     names = sorted(arguments, key=str.encode)
     choices = [list(_possible(arguments[name])) for name in names]
@@ -62,7 +63,7 @@ def possible(arguments: dict[str, Any]) -> Iterator[Table]:
 
 
 def _possible(value: Any) -> Iterator[Typed]:
-    """Yield the typed values that the API would report as `value`, the likeliest first."""
+    """Yield each AMQP type and value that the API reports as `value`, the likeliest first."""
     if isinstance(value, bool):
         return iter([("bool", value)])
     if isinstance(value, str):
@@ -100,7 +101,8 @@ def _fractions(value: float) -> Iterator[Typed]:
     for kind in _FRACTIONS:
         yield kind, value
     # The value may also be an AMQP decimal. RabbitMQ reports a decimal as "PLACES.DIGITS", so 2.314
-    # can mean 314 with two decimal places. JSON has dropped any trailing zeros.
+    # can mean 314 with two decimal places. As a JSON number, the value has lost any trailing zeros,
+    # so also try it with zeros appended.
     places, _, digits = repr(value).partition(".")
     if places.isdigit() and digits.isdigit():
         for zeros in range(10 - len(digits)):

@@ -5,16 +5,16 @@ An auto-delete queue is deleted with its messages when its last consumer ends, a
 disconnects all consumers. So the move keeps its own consumer on the queue until the messages are
 moved. That consumer should get no message, because that would change the order.
 
-Two precautions prevent deliveries. The consumer asks for no credit, which RabbitMQ supports before
-4.0. And its channel has a prefetch count of one, which is used up by an unacknowledged message from
-a temporary queue. RabbitMQ from 4.3 on supports neither precaution, and a vhost's queue limit may
-rule out the temporary queue. The consumer may then get one message, which it holds and requeues
-before the queue is moved.
+Two precautions prevent deliveries. First, the consumer asks for zero credit, which RabbitMQ
+supports before 4.0. Second, its channel has a prefetch count of one, and the move uses that up by
+leaving a message from a temporary queue unacknowledged. RabbitMQ from 4.3 on supports neither
+precaution, and a vhost's queue limit may rule out the temporary queue. The consumer may then get
+one message, which it holds and requeues before the queue is moved.
 
 A quorum queue that expires when unused (`x-expires`) gets a keep-alive consumer on both sides. Such
-a queue is not deleted when the consumer ends, but it doesn't allow a prefetch count for a whole
-channel. RabbitMQ from 4.0 on supports a consumer without credit only in AMQP 1.0, so `IdleReceiver`
-is used there.
+a queue is not deleted when the consumer ends. But the second precaution doesn't work for it,
+because it doesn't allow a prefetch count for a whole channel. RabbitMQ from 4.0 on supports a
+consumer without credit only in AMQP 1.0, so `IdleReceiver` is used there.
 """
 
 from __future__ import annotations
@@ -113,9 +113,9 @@ class KeepAliveConsumers:
         auto-delete queue is never without a consumer. Then the keep-alive consumer ends, which
         requeues the message in its original position.
 
-        The keep-alive consumer of an expiring quorum queue always ends. If the queue allows only a
-        single active consumer, `link` would otherwise get nothing. The queue won't expire in the
-        short time until `link` consumes from it.
+        For a quorum queue that expires when unused, the keep-alive consumer is ended even if it
+        holds no message. Otherwise `link` would get nothing if the queue allows only a single
+        active consumer. The queue won't expire in the short time until `link` consumes from it.
         """
         if (idle := self._quorum_consumers.get(queue)) is not None:
             self._quorum_consumers[queue] = None
@@ -145,7 +145,8 @@ class KeepAliveConsumers:
     async def wait_for_others(self, broker: MoveEnd, vhost: str) -> None:
         """Wait until each watched queue is empty or has a client's consumer, or until a timeout.
 
-        The broker deletes an auto-delete queue if the keep-alive consumer ends as its last one.
+        Call this before ending the keep-alive consumers. If one of them is the last consumer of an
+        auto-delete queue, the broker would delete that queue with its messages.
         """
         with contextlib.suppress(CipherMQError, TimeoutError):
             async with asyncio.timeout(limits.MOVE_CLOSE_TIMEOUT):

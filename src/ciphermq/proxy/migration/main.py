@@ -136,7 +136,8 @@ class _Command:
     def _undoes(self, known: MoveRecord) -> bool:
         """Return whether the arguments ask to undo the unfinished move `known`, not to continue it.
 
-        If that move itself reverses an earlier one, `--back` means to continue it.
+        `--back` normally asks for an undo. But if `known` is itself the reversal of an earlier
+        move, `--back` means to continue that reversal.
         """
         to = self._args.to
         if self._args.back or to in {known.source.name, known.target.name}:
@@ -149,8 +150,8 @@ class _Command:
     async def _begin_next(self, known: MoveRecord | None, logins: list[ManagementLogin]) -> None:
         """Begin a new move.
 
-        An earlier run that was killed may have left the vhost paused. If the new move fails before
-        any message is moved, unpause the vhost.
+        An earlier run that was killed may have left the vhost paused. In that case, this method
+        unpauses the vhost if the new move fails before it has moved any message.
         """
         try:
             await self._begin(await self._next(known, logins), logins)
@@ -172,7 +173,7 @@ class _Command:
             return await self._new(logins, known)
         if known is None or not known.back:
             raise MoveRefused(f"There is no move of vhost {self._args.vhost!r} to undo")
-        # The user repeats `--back` after a move back that didn't take effect. Start that move back
+        # The user has asked for `--back` before, but that reversal didn't take effect. Start it
         # again from its first step.
         return msgspec.structs.replace(known, step="prepared")
 
@@ -182,7 +183,7 @@ class _Command:
         self._records.write(known)
 
     async def _has_refused_messages(self, known: MoveRecord) -> bool:
-        """Return whether the move is finished except for messages that the new broker refused."""
+        """Return whether `known` is finished, apart from messages that a broker refused to take."""
         home = known.home
         if not (known.left and known.finished and self._args.to == home.name):
             return False

@@ -31,9 +31,10 @@ _FIXED_SIZES: Final = {1 << 12: 1, 1 << 11: 1, 1 << 6: 8}
 """The sizes of delivery mode, priority and timestamp, by their flags."""
 _SIZE: Final = struct.Struct(">Q")
 _WRAPPER_HEADER: Final = b"\x0dciphermq-movex"
-"""The start of the header in which a waiting message's original properties are packed.
+"""The first bytes of the header ``ciphermq-move``: its name, and its field type ``x`` (a byte
+array).
 
-These bytes encode the header's name, and then its field type ``x`` (a byte array).
+While a message waits in a temporary queue, this header holds its original properties.
 """
 _WRAPPED_FLAGS: Final = ((1 << 13) | (1 << 12)).to_bytes(2, "big")
 """The flags of a message with headers and a delivery mode."""
@@ -96,10 +97,11 @@ class MovedMessage(NamedTuple):
         return int.from_bytes(self.header[_FLAGS_AT : _FLAGS_AT + 2], "big")
 
     def wrapped(self, frame_max: int) -> MovedMessage:
-        """Return a copy for a temporary queue, with the properties and route packed into a header.
+        """Return a copy of the message that is safe to store in a temporary queue.
 
-        The broker then doesn't act on the original properties. Raises `MoveError` if the new header
-        frame would exceed `frame_max`.
+        The original properties, exchange and routing key are packed into a single header, so that
+        the broker doesn't act on them, for example by letting the message expire. Raises
+        `MoveError` if the new header frame would exceed `frame_max`.
         """
         rest = b"".join(
             (
@@ -139,8 +141,8 @@ class MovedMessage(NamedTuple):
         except (ValueError, AmqpFault):
             raise MoveError(_NOT_WRAPPED) from None
         header = rest[at:]
-        # The restored content header must announce the same body size as the message that carried
-        # it. Otherwise the target would take the next message's frames as part of this message.
+        # The unpacked content header must announce the same body size as the wrapped message has.
+        # Otherwise the target would take the next message's frames as part of this message.
         if len(header) < _FLAGS_AT + 2 or header[:_FLAGS_AT] != self.header[:_FLAGS_AT]:
             raise MoveError(_NOT_WRAPPED)
         body = self.frames[len(self.header) + FRAME_OVERHEAD :]

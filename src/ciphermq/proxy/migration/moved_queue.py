@@ -63,7 +63,7 @@ class MovedQueue:
     quorum_there: bool = False
     """Whether the target's queue is a quorum queue."""
     leaves: bool = False
-    """Whether messages that the target refuses stay at the source, instead of ending the move."""
+    """Whether a message that the target refuses is left at the source. If not, the move stops."""
     left: bool = False
     """Whether these messages were refused by the target earlier, and are being tried again.
 
@@ -97,7 +97,8 @@ class DrainHelpers:
     cut: Callable[[AmqpClient], Awaitable[None]]
     """Make the target broker close a connection, so that it discards publishes it hasn't read."""
     release: Callable[[str, AmqpClient], Awaitable[None]]
-    """End the move's keep-alive consumer of a queue, if it would withhold messages from the move.
+    """End the consumer with which the move keeps a queue from being deleted, if that consumer would
+    keep messages from being moved.
 
     The arguments are the queue's name and the connection that is about to consume the queue.
     """
@@ -116,7 +117,10 @@ async def shielded(work: Coroutine[Any, Any, None]) -> None:
 
 
 async def wait_until_unused(source: AmqpClient, queue: MovedQueue, max_wait: float) -> None:
-    """Wait until the broker has noticed that former consumers' connections have ended."""
+    """Wait until the queue has no consumers except the move's own; raise `MoveError` if not.
+
+    The clients are disconnected already, but the broker may take a moment to notice that.
+    """
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(max_wait):
             while True:

@@ -46,8 +46,8 @@ from ciphermq.proxy.migration.vhost_drain import drain_vhost, set_aside, take_ba
 
 _POLL = 0.05
 _NEW_QUORUM_QUEUE_WAIT = 2.0
-"""Seconds to wait after creating a quorum queue. RabbitMQ records a new quorum queue only after
-half a second, and loses its messages if the node crashes before that.
+"""Seconds to wait after creating a quorum queue. RabbitMQ takes half a second to store a new quorum
+queue on disk. If the node crashes before that, the queue's messages are lost.
 """
 _SLOW = 6.0
 """How long the move waits for clients to leave the source before it tells the user why it waits.
@@ -112,8 +112,8 @@ class Mover:
     async def proceed(self) -> int:
         """Do all remaining steps; return how many messages were moved.
 
-        Raises `MoveRefused` if the move failed with the vhost unchanged at the source, and
-        `MoveStopped` if it failed with messages on both sides.
+        If the move fails, this raises `MoveRefused` if the vhost is still complete at the source,
+        and `MoveStopped` if its messages are split between the two brokers.
         """
         return await self._run_with_recovery(self._to_the_end)
 
@@ -174,10 +174,10 @@ class Mover:
                 self._expiry_at_risk = bool(self._expiring)
         if self._expiring and self.record.step != "remapped":
             try:
-                # The move may have stopped while it was putting the messages from the temporary
-                # vhost `KEPT` back into their queue. The queue then has the oldest messages, and
-                # `KEPT` has those that follow. So put the rest back first, and then save all of
-                # them in their order.
+                # The temporary vhost `KEPT` holds the messages that an earlier attempt saved from
+                # expiring queues. This attempt may have stopped while it was putting them back. A
+                # queue then has the oldest messages, and `KEPT` still has the later ones. So put
+                # those back first, and then save the whole queue in order.
                 await take_back(self.vhost, target, target, self._progress, KEPT)
                 await self._set_vanishing_aside(target, KEPT)
             except CipherMQError:
@@ -274,10 +274,10 @@ class Mover:
         await self._recreate_expired()
         before = await count_temporary(self._source, ASIDE, self.vhost)
         if before and self.record.step == "draining":
-            # The messages that were set aside in the temporary vhost must return to the head of
-            # their queues, because they are older than the messages still there. AMQP can only
-            # append. So move the remaining messages to the temporary vhost too, and then put all of
-            # them back in order.
+            # The messages that the interrupted move has stored in a temporary vhost must return to
+            # the head of their queues, because they are older than the messages still there. AMQP
+            # can only append. So move the remaining messages to the temporary vhost too, and then
+            # put all of them back in order.
             here = await self._source.counts(self.vhost, list(before))
             rest = {name: count for name, count in here.items() if count}
             guard = self._keep_alives[self._source]
@@ -350,8 +350,9 @@ class Mover:
             for broker in brokers
         }
         for each in itertools.chain.from_iterable(listed.values()):
-            # A broker reports a new queue's policies late. So if either broker reports an expiry
-            # time for a queue, assume that the queue expires at both brokers.
+            # A broker may take some seconds to report the policies of a new queue. So if either
+            # broker reports an expiry time for a queue, assume that the queue expires at both
+            # brokers.
             seconds = expires_after(each)
             if seconds is not None:
                 known = self._expiring.get(each["name"], seconds)
@@ -390,7 +391,7 @@ class Mover:
                 )
 
     async def _consumed(self) -> set[str]:
-        """Return the queues that have a client's consumer, and would soon expire without one."""
+        """Return the queues that a client is consuming, and that expire soon once nobody does."""
         guard = self._keep_alives[self._source]
         soon = {
             name: int(guard.has_consumer(name))
@@ -400,8 +401,10 @@ class Mover:
         return soon.keys() - await unused(self._source, self.vhost, soon) if soon else set()
 
     async def _wait_for_consumers(self, broker: MoveEnd) -> None:
-        """Wait until the expiring queues that had consumers have them again, or until the
-        timeout."""
+        """Wait until clients consume again from the queues that would otherwise expire soon.
+
+        This applies to the queues that had a consumer before the move. Give up after a timeout.
+        """
         guard = self._keep_alives[broker]
         queues = {name: int(guard.has_consumer(name)) for name in self.record.consumed}
         with contextlib.suppress(CipherMQError, TimeoutError):
@@ -440,9 +443,10 @@ class Mover:
         return moved
 
     async def _set_rest_aside(self) -> None:
-        """Prepare an undo: empty each partly moved queue at the source into a temporary vhost.
+        """Prepare an undo by moving the source's remaining messages to a temporary vhost.
 
-        The older messages from the target can then go back into the queue first.
+        This applies to the queues that are partly moved. Their older messages, which are at the
+        target, can then go back into the empty queue first.
         """
         listed = await self._source.api.queues(self.vhost)
         names = [each["name"] for each in listed if is_movable(each)]
@@ -467,8 +471,8 @@ class Mover:
         )
         if not there:
             # RabbitMQ has given our user permissions for the vhost, because that user has just
-            # created it. If the user had none at the source, record that they must be revoked after
-            # the move.
+            # created it. If the user had no permissions for the vhost at the source, record that
+            # the new ones must be revoked after the move.
             if not known:
                 self.record.granted.add(self._target.api.url)
                 self._records.write(self.record)
@@ -484,7 +488,7 @@ class Mover:
                 self._records.write(self.record)
 
     async def _watch(self, broker: MoveEnd) -> list[str]:
-        """Add a consumer to each auto-delete queue, so that it survives the clients' departure.
+        """Add a consumer to each auto-delete queue, so that the queue survives without clients.
 
         Return the queues that refuse the consumer.
         """

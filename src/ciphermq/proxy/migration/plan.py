@@ -30,7 +30,7 @@ A real move is faster, even when it shares four cores with both brokers.
 """
 _FEW = 5
 _MIN_EXPIRY = 1.0
-"""The shortest `x-expires` time, in seconds, at which a move can keep an unused queue alive.
+"""The shortest `x-expires` time, in seconds, that a queue may have for the move to keep it alive.
 
 With less, the queue might expire when this process or the network is slow.
 """
@@ -182,8 +182,9 @@ async def make_plan(
             plan.problems.append(f"{text}; use --leave-behind, and bind it again afterwards")
     plan = _without(plan, changes.behind)
     if there is not None:
-        # An earlier move in the opposite direction may have left queues behind at the target. Those
-        # queues still have their messages, but must not count as a reason to refuse this move.
+        # An earlier move in the opposite direction may have been unable to move some queues, and
+        # left them on the broker that is now the target. Those queues still have their messages,
+        # but must not count as a reason to refuse this move.
         kept = changes.inverted().behind
         there.queues = {name: each for name, each in there.queues.items() if name not in kept}
         await _check_target(plan, target, there, difference, options)
@@ -311,9 +312,11 @@ def _check_expiry(plan: MovePlan, listed: list[Json], options: MoveOptions) -> N
 
 
 def _check_fullness(plan: MovePlan, texts: list[str], options: MoveOptions) -> None:
-    """Add the descriptions of overfull queues in `texts` to the plan, skipping empty ones.
+    """Add a note or a problem to the plan for each queue that is too full to move.
 
-    With `--leave-behind` each becomes a note, and otherwise a problem that prevents the move.
+    `texts` has a description of each such queue, and an empty string for each other queue. With
+    `--leave-behind` a description becomes a note. Otherwise it becomes a problem, which prevents
+    the move.
     """
     for text in filter(None, texts):
         if options.leave_behind:

@@ -185,8 +185,9 @@ class QueueDrain:
                 await self._helpers.release(name, self._source)
                 self._source.on_message = self._on_message
             await self._take_all(queue)
-        # The source has now read our last acknowledgement, because `_take_all` cancelled the
-        # consumer after it and waited for the answer. So the move's temporary exchange can go.
+        # The source has now read our last acknowledgement, because `_take_all` sent a Cancel after
+        # that acknowledgement, and waited for the answer. So the move's temporary exchange for this
+        # queue can be deleted.
         if queue.wrap != "on":
             await self._target.call(
                 methods.AmqpDeleteExchange(exchange=exchange_for(name)), spec.Exchange.DeleteOk
@@ -201,7 +202,7 @@ class QueueDrain:
         """
         # `queue.left` means that we are retrying messages that the target has refused before. If it
         # refuses one again, that message stays unacknowledged at the source. Such messages could
-        # use up the prefetch count, so a retry has no prefetch limit (0).
+        # use up the prefetch count, so a retry uses 0, which means no limit.
         most = 0 if queue.left else limits.MOVE_PREFETCH
         await self._consume(queue, _REDELIVERY_PREFETCH if queue.counts_returns else most)
         if queue.counts_returns and not queue.strict:
@@ -280,10 +281,10 @@ class QueueDrain:
     async def _ready(self, name: str) -> int:
         """Return how many messages are ready at the source.
 
-        The answer can't arrive while reading from the source is paused, and messages that the
-        target has refused can keep it paused. So this method also deals with such messages while it
-        waits. If the caller is cancelled, the request stays pending for `_stop` to finish or
-        cancel.
+        Reading from the source is paused while too many messages are unconfirmed, and the answer
+        can't arrive then. Messages that the target has refused could keep reading paused for ever.
+        So this method also deals with refused messages while it waits. If the caller is cancelled,
+        the request stays pending for `_stop` to finish or cancel.
         """
         self._question = asyncio.ensure_future(self._source.messages(name))
         while self._failure is None and not self._question.done():
@@ -303,14 +304,14 @@ class QueueDrain:
     # --- messages that the target refuses -------------------------------------------------------
 
     def _is_refused(self) -> bool:
-        """Return whether the target has refused messages that `_leave` should now deal with."""
+        """Return whether the target has refused a message, and it is time to call `_leave`."""
         decided = self._confirmed | self._refused
         return self._oversized or (
             bool(self._refused) and all(number in decided for number, _ in self._unconfirmed)
         )
 
     async def _leave(self) -> None:
-        """Leave the refused messages at the source, and continue with the following messages."""
+        """Leave the messages that the target has refused at the source, and move the later ones."""
         if self._helpers is None or self._open_left is None:
             # There is no temporary vhost in which to leave refused messages. In that case the
             # refusal has already stopped the move of this queue, so nothing is left to do.
@@ -381,7 +382,8 @@ class QueueDrain:
     async def _set_aside(self, ways: DrainHelpers) -> None:
         """Move delivered messages that the target hasn't confirmed to a temporary vhost.
 
-        If they were requeued, that would count as a failed delivery, and the queue might drop them.
+        Otherwise the source would requeue them. A quorum queue counts that as a failed delivery,
+        and drops a message that has too many.
         """
         if self._source.failure is not None:
             return

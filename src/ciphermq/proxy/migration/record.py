@@ -1,8 +1,8 @@
 """The file that records a move's progress, so that the move can be continued from any point.
 
 There is one file for each vhost. It is replaced atomically (written whole, synced, renamed) before
-each step that can't be repeated from the start. It names brokers and users, never a password. It
-stays after the move: ``--back`` reads the former source there.
+each step that can't be repeated from the start. It names brokers and users, never a password. The
+file stays after the move, because ``--back`` looks up in it where the vhost came from.
 """
 
 from __future__ import annotations
@@ -64,15 +64,18 @@ class MoveRecord(msgspec.Struct, kw_only=True):
     target: Side
     step: Step = "prepared"
     granted: set[str] = msgspec.field(default_factory=set)
-    """The brokers (by management URL) at which the move has given its own user permissions.
+    """The management URLs of the brokers at which the move has granted permissions for the vhost to
+    the user that it logs in as.
 
-    These permissions for the vhost are revoked when the move ends.
+    These permissions are revoked when the move ends.
     """
     changes: Changes = msgspec.field(default_factory=Changes)
     """The definitions that the move adapts, because the target refuses their original form."""
 
     left: bool = False
-    """Whether one broker has refused some messages, so that the other broker still holds them."""
+    """Whether some messages could not be moved, because the receiving broker refused them. They are
+    still at the other broker.
+    """
 
     held: bool = False
     """Whether the move has paused the vhost in the proxy."""
@@ -83,7 +86,7 @@ class MoveRecord(msgspec.Struct, kw_only=True):
     Those queues may expire while the move is interrupted, and the next attempt must recreate them.
     """
     consumed: set[str] = msgspec.field(default_factory=set)
-    """The queues that had a client's consumer before the move, and expire soon without one."""
+    """The queues that expire soon when unused, and that a client was consuming before the move."""
 
     back: bool = False
     """Whether this move reverses an earlier, completed one."""

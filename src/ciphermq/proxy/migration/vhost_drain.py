@@ -83,10 +83,10 @@ async def drain_vhost(
 ) -> int:
     """Move all movable messages, except those in the queues `behind`. Return their number.
 
-    No client may be connected to the vhost. Messages that appear at the source meanwhile (expired
-    ones that are dead-lettered into another queue) are moved, too. Raises `MoveError` or
-    `TransportError`. It is also a `MoveError` if the target ends up with fewer messages than were
-    published to it.
+    No client may be connected to the vhost. Messages can still appear in a queue at the source
+    meanwhile, when they expire in another queue and are dead-lettered. They are moved too. Raises
+    `MoveError` or `TransportError`. It is also a `MoveError` if the target ends up with fewer
+    messages than were published to it.
     """
     guard = guard or KeepAliveConsumers()
     # An earlier attempt may have parked messages in a temporary vhost. They are older than the
@@ -103,8 +103,8 @@ async def drain_vhost(
         if not full:
             return moved
         # Begin with auto-delete queues, which exist only while the move's own consumer keeps them
-        # alive. Then order the queues from fullest to emptiest. The fullest takes longest, and the
-        # others can be moved at the same time.
+        # alive. Then go from the fullest queue to the emptiest. The fullest takes longest, so it
+        # should start first, and the others can be moved in parallel with it.
         full.sort(key=lambda queue: (not queue["auto_delete"], -counts[queue["name"]]))
         there = {each["name"]: each for each in await target.api.queues(vhost)}
         todo = deque(
@@ -128,9 +128,8 @@ async def take_back(
 ) -> int:
     """Move messages from a temporary vhost at `source` into their own queues at `target`.
 
-    Return their number. `source` and `target` may be the same broker. `place` is the temporary
-    vhost's prefix: `ASIDE`, or `KEPT` for the messages that expiring queues had received before an
-    interruption.
+    Return their number. `source` and `target` may be the same broker. `place` is the prefix of the
+    temporary vhost's name: `ASIDE` or `KEPT`. The module `aside` describes what each of them holds.
     """
     moved = 0
     while waiting := await count_temporary(source, place, vhost):
@@ -147,7 +146,7 @@ async def take_back(
 async def take_left(
     vhost: str, source: MoveEnd, target: MoveEnd, progress: ProgressLines, *, live: bool = False
 ) -> int:
-    """Try again to move the messages that were refused and left at `source`.
+    """Try again to move the messages that stayed at `source` because they were once refused.
 
     They go into their queues at `target`, which may be the same broker. Return how many were moved.
     Messages that are refused again stay where they are. Pass `live` if clients are using the
@@ -174,8 +173,10 @@ async def set_aside(
     guard: KeepAliveConsumers,
     place: str = ASIDE,
 ) -> int:
-    """Move all messages of these queues to the temporary virtual host `place`, and return their
-    number. `names` maps each queue to its message count.
+    """Move all messages of these queues to a temporary virtual host, and return their number.
+
+    `names` maps each queue to its message count. `place` is the prefix of the temporary vhost's
+    name.
     """
     todo = deque(
         (each, _drain_settings(each, guard, aside=True))
@@ -314,9 +315,9 @@ def _drain_settings(
 ) -> MovedQueue:
     """Return the settings for moving a queue's messages, given the queue as the API reports it.
 
-    The move consumes exclusively where it can. That is impossible on a quorum queue, on a queue
-    with a single active consumer, and on an auto-delete queue, where the move has a second consumer
-    to keep the queue alive.
+    The move consumes exclusively where it can. It can't on a quorum queue, or on a queue with
+    `x-single-active-consumer`. Nor can it on an auto-delete queue, because the move keeps a second
+    consumer there so that the queue is not deleted.
     """
     single = (queue.get("arguments") or {}).get("x-single-active-consumer")
     alone = queue["type"] == "classic" and not single and not queue["auto_delete"]
@@ -354,10 +355,11 @@ def _from_aside(
 
 
 def _capacity(queue: Json, bound: str = "max-length") -> int | None:
-    """Return the queue's length limit, if the move may fill the queue beyond it, or else None.
+    """Return the queue's length limit if the move may have to exceed it, or else None.
 
-    The move does so by fetching messages and requeuing them later. That is unnecessary if the queue
-    never refuses publishes, and impossible if it drops requeued messages.
+    To exceed the limit, the move fetches messages from the queue and requeues them later. The
+    result is None if that is unnecessary, because the queue never refuses publishes. It is also
+    None if that is impossible, because the queue drops requeued messages.
     """
     return length_limit(queue, bound) if keeps_requeued(queue) else None
 

@@ -1,3 +1,4 @@
-"""Seals what clients publish, and opens what they consume. A proxy imports this package only if it
-has sealing rules.
+"""Encrypts the messages that clients publish, and decrypts those that they consume.
+
+A proxy imports this package only if message encryption is configured.
 """

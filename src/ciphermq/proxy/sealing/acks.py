@@ -2,14 +2,14 @@
 
 The proxy refuses a delivery that fails verification: it copies the message to another queue, and
 acknowledges the original itself. A delivery can be acknowledged only on its own channel, so the
-proxy shares that channel with the client, who must notice nothing:
+proxy has to use the client's channel, without the client noticing:
 
 - A refused message is acknowledged when its copy is stored. Until then the proxy holds any
-  `multiple` acknowledgement from the client that would cover it, and the methods that must stay
-  behind that acknowledgement.
-- On a transacted channel an acknowledgement takes effect at a commit. While the client's
-  transaction is empty, the proxy commits by itself and hides the answer. Otherwise its
-  acknowledgement joins the client's transaction, and is sent again after a rollback.
+  `multiple` acknowledgement from the client that would cover it, and any later methods that must
+  not overtake that acknowledgement.
+- On a transacted channel an acknowledgement takes effect at a commit. If the client's transaction
+  is empty, the proxy sends a Commit itself, and hides the answer from the client. Otherwise the
+  proxy's acknowledgement joins the client's transaction, and is sent again after a rollback.
 - RabbitMQ closes the connection if any method arrives while it is processing a commit. So the proxy
   sends nothing between the client's Commit and its answer.
 """
@@ -68,7 +68,7 @@ class ChannelAcks:
 
     @property
     def idle(self) -> bool:
-        """Whether the client's acks can be forwarded directly, without calling `send`."""
+        """Whether the client's acks need no special handling, so the caller may skip `send`."""
         return not (self._refused or self._held or self.transacted)
 
     @property
@@ -87,8 +87,11 @@ class ChannelAcks:
         return any(payload[:4] == frames.CHANNEL_CLOSE for payload in self._held)
 
     def send(self, payload: bytes) -> None:
-        """Forward the client's Ack, Nack, Reject, Recover, Commit, Rollback or Close, or hold it
-        back.
+        """Forward a method of the client to the broker, or hold it back if it must wait.
+
+        The method is an Ack, Nack, Reject, Recover, Commit, Rollback or Close. It must wait if it
+        would affect a refused message that the proxy is still copying, or if earlier methods are
+        waiting.
 
         This class holds back none of the client's other frames, because a client might not read its
         socket until it has sent them.
@@ -133,7 +136,11 @@ class ChannelAcks:
         self._refused.add(tag)
 
     def settle(self, tag: int, name: bytes, *, requeue: bool = False) -> None:
-        """Send an Ack or Reject (`name`) for a withheld delivery, once the channel allows it."""
+        """Ack or reject a delivery that the proxy has withheld from the client.
+
+        `name` says which of the two methods to send. The method may have to wait, for example while
+        a Commit is unanswered.
+        """
         arguments = tag.to_bytes(8, "big") + bytes([requeue])
         self._ready.append((tag, frames.method(self._number, name, arguments)))
         self._flush()

@@ -1,9 +1,10 @@
 """The methods that a broker may send on an open connection, and the exact length of each.
 
-Some client libraries read a method's fields from the socket and ignore the length in its frame.
-They would read surplus bytes in a frame as further frames, which the proxy has never checked. A
-broker could smuggle an unsealed message in that way. Missing bytes would shift every frame that
-follows. So a method passes only if its fields fill its frame exactly.
+Some client libraries read a method's fields from the socket and ignore the length in its frame. If
+a frame has extra bytes after the method's fields, such a library reads them as further frames,
+which the proxy has never checked. A broker could smuggle in an unsealed message in that way. If a
+frame is too short, the library misreads every frame that follows. So a method passes only if its
+fields fill its frame exactly.
 """
 
 from __future__ import annotations

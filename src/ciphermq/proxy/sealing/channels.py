@@ -25,7 +25,8 @@ _NAMES: Final = {
 }
 
 _CUT: Final = 180
-"""The number of characters to which a Close's reason is cut if it exceeds AMQP's 255 bytes."""
+"""AMQP allows 255 bytes for the reason in a Close. A longer reason is cut to this many characters.
+"""
 
 _log = get_logger("proxy.sealing")
 
@@ -37,7 +38,7 @@ class ConsumeRequest(NamedTuple):
     """The rule for decrypting the queue's messages, or None if the queue has no rule."""
     no_ack: bool
     arguments: bytes = b""
-    """The encoded arguments of the Get."""
+    """The encoded arguments, if the request is a Basic.Get."""
 
 
 class SealedChannel:
@@ -89,7 +90,9 @@ class Channels:
         self.client: FrameStream
         self.broker: FrameStream
         self.own = 0
-        """The number of the channel on which the proxy publishes refused messages, or 0 if none."""
+        """The number of the proxy's own channel, or 0 if it has none. The proxy uses this channel
+        to copy messages that fail verification to another queue.
+        """
         self.in_use: set[int] = set()
         """The numbers of the client's channels, each from its Open until both sides have closed
         it.
@@ -132,8 +135,9 @@ class Channels:
         self.own = 0
 
     def release(self, number: int) -> None:
-        """Note that one side has answered the Close of a client's channel. Free the number, unless
-        the proxy is still waiting for the other side's answer.
+        """Free the number of a closed channel, once both client and broker are done with it.
+
+        Call this when either of them has answered the channel's Close.
         """
         if number not in self.client.closing and number not in self.broker.closing:
             self.in_use.discard(number)

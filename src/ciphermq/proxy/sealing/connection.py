@@ -1,8 +1,9 @@
 """One AMQP connection whose messages are encrypted for the broker, and decrypted for the client.
 
-This module does no I/O. Some steps must wait for key records or a hardware token. The stream from
-the client or the broker then offers a blocking function in its attribute `work`. The caller runs
-that function in a thread, and afterwards calls `resume_client` or `resume_broker`.
+This module does no I/O. Some steps must wait for key records or a hardware token. When that
+happens, the object `client` or `broker`, which handles that side's frames, stops and puts a
+blocking function into its attribute `work`. The caller runs that function in a thread, and
+afterwards calls `resume_client` or `resume_broker`.
 """
 
 from __future__ import annotations

@@ -118,8 +118,8 @@ class BrokerStream(FrameStream):
             )
         asked = channel.declares.popleft()
         # The application will consume from the queue that DeclareOk names, or use it as its reply
-        # address. So refuse any name but the requested one, or a generated one if none was
-        # requested.
+        # address. So the broker must answer with the name that the client asked for. If the client
+        # asked for no name, it must answer with a generated one.
         if name != asked and (asked or not name.startswith(SERVER_NAMED)):
             return self._close_for_broker_fault(number, "the broker has declared another queue")
         if not asked and not channel.declares:
@@ -216,8 +216,8 @@ class BrokerStream(FrameStream):
         except BatchError as refusal:
             self._move_to_refused_queue(number, message, rule, refusal)
         except CipherMQError as fault:
-            # The fault is in this machine, not in the message. Close the channel, so that the
-            # broker requeues the message.
+            # The message can't be opened because of a problem on this machine, such as a missing
+            # key. Close the channel, so that the broker requeues the message.
             rule.blocked = message.body
             _log.error("a consumer was stopped", queue=rule.queue, reason=str(fault))
             text = f"the messages of this queue can't be opened now: {fault}"
@@ -267,9 +267,9 @@ class BrokerStream(FrameStream):
     def _emit(self, number: int, message: _Delivery, opened: OpenedEncoded) -> None:
         payload = message.payload
         if opened.route != message.route:
-            # The broker reports another exchange or routing key than the sender sealed. Give the
-            # client the sealed values, because it may use them to decide what to do, or where to
-            # publish next.
+            # The exchange or routing key that the broker reports differs from the one that the
+            # sender sealed into the message. Give the client the sealed values, because it may use
+            # them to decide what to do, or where to publish next.
             end = message.route_at + len(message.route)
             payload = b"".join((payload[: message.route_at], opened.route, payload[end:]))
         frames.add_message(
@@ -277,9 +277,9 @@ class BrokerStream(FrameStream):
         )
 
     def _pass(self, number: int, message: _Delivery) -> None:
-        """Forward a message from a queue that has no rule for decrypting.
+        """Forward a message from a queue for which no decryption rule is configured.
 
-        If the message is encrypted all the same, close the channel instead.
+        If the message turns out to be encrypted, close the channel instead.
         """
         if amqp_format.is_sealed(message.body):
             text = (
@@ -307,9 +307,9 @@ class BrokerStream(FrameStream):
             elif amqp_format.is_sealed(message.body):
                 plain = None
         if plain is None or plain.route != message.route:
-            # This proxy can't confirm that it published the returned message. Don't forward it,
-            # because the application might publish it again, and the proxy would then seal content
-            # that the broker has invented.
+            # The broker has returned a message as unroutable, but this proxy can't confirm that it
+            # ever published that message. Don't forward it, because the application might publish
+            # it again, and the proxy would then seal content that the broker has invented.
             self._close_for_broker_fault(
                 number, "the broker has returned a message that was not published here"
             )
@@ -331,8 +331,9 @@ class BrokerStream(FrameStream):
         if tag:
             channel.acks.refuse(tag)
         if rule.refused_queue is not None:
-            # RabbitMQ can read the reason in the copy's headers. So add only the error's code,
-            # because its text can quote sealed content, such as the rule's name.
+            # The refused message is copied to another queue, with the reason in a header that
+            # RabbitMQ can read. So give only the error's code as the reason. The error's text could
+            # quote encrypted content, such as the rule's name.
             most = self._channels.broker_frame_max - frames.HEADER_FRAME
             properties = property_list.with_reason(
                 message.properties, refusal.code, rule.queue, most

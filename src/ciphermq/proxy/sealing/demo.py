@@ -1,8 +1,9 @@
 """``ciphermq-proxy demo``: a Celery application whose tasks RabbitMQ can't read.
 
-It starts RabbitMQ, two sealing proxies, and an unchanged Celery application: one side calls a
-task, and the other works on it. In between, the demo inspects RabbitMQ as its administrators
-can."""
+The demo starts RabbitMQ, two proxies that encrypt messages, and an unchanged Celery application.
+One process calls a task, and another runs it. While the task waits in its queue, the demo shows
+what an administrator of RabbitMQ can see of it.
+"""
 
 from __future__ import annotations
 

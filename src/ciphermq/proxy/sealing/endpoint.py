@@ -18,7 +18,7 @@ from ciphermq.proxy.sealing.connection import SealedConnection
 from ciphermq.proxy.session.endpoint import VIEW, WAITING, Endpoint
 
 OPENING: Final = 16
-"""A reason for `pause_reading`: the last delivery waits until its key has been verified."""
+"""A reason for `pause_reading`: a delivery can't be decrypted until its key has been verified."""
 
 _PART: Final = 256 * KIB
 """The most bytes that are encrypted or decrypted in one step, which takes about a millisecond."""

@@ -35,7 +35,7 @@ _TAG: Final = 9
 """The size of a delivery tag plus the byte with the `redelivered` bit."""
 _NONCE: Final = 12
 _LEAST_SEALED: Final = _NONCE + 16
-"""The size of the nonce and the authentication tag together."""
+"""The least that encryption adds to a message: the nonce and the authentication tag."""
 _NUMBER: Final = 16
 """The length of a message's sequence number in hexadecimal digits. It ends the message's id."""
 
@@ -147,7 +147,8 @@ class DeliveryFastPath:
         self._behind_size = header[_BEFORE_PROPERTIES:] + bytes([BODY]) + number.to_bytes(2, "big")
         self._size = -1
         self._fixed = b""
-        """The bytes that every matching delivery with a body of `_size` bytes has in common.
+        """The bytes that are the same in all deliveries on this fast path whose bodies have `_size`
+        bytes.
 
         They reach from the exchange's name in the Deliver frame up to the nonce in the body.
         """
@@ -216,9 +217,10 @@ class DeliveryFastPath:
         )
 
     def _fits(self, data: bytes, at: int) -> bool:
-        """Adapt the expected bytes to the body size of the message at `at`, if that size is new.
+        """Check whether a delivery differs from the expected bytes only in its body size.
 
-        Return whether the message then matches.
+        If the message at `at` has a new body size, rebuild the expected bytes for that size. Return
+        whether the message matches them now.
         """
         size_at = at + len(self._before_size)
         size = int.from_bytes(data[size_at : size_at + 8], "big")
@@ -232,10 +234,10 @@ class DeliveryFastPath:
         return data.startswith(self._fixed, at)
 
     def _learn(self, plain: bytes) -> bool:
-        """Build and cache the client's properties for the decrypted message `plain`.
+        """Build and cache the properties that the client gets with the decrypted message `plain`.
 
-        Return False if the message needs the normal path, for example because its sealed exchange
-        or routing key is not the reported one.
+        Return False if the message needs the normal path, for example because the exchange or
+        routing key inside it differs from what the broker reports.
         """
         at = 8 + len(self._route)
         end = at + 4 + int.from_bytes(plain[at : at + 4], "big")

@@ -46,7 +46,7 @@ _END: Final = b"\xce"
 HEADER_FRAME: Final = 20
 """Bytes of a header frame besides the properties."""
 HEADER_RESERVE: Final = 4096
-"""The bytes that a published message's properties must leave free in their frame.
+"""How many bytes must remain free in the frame that holds a published message's properties.
 
 RabbitMQ and the receiving proxy add headers later, and all properties must fit one frame.
 """

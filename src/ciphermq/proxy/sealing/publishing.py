@@ -197,8 +197,8 @@ class ClientStream(FrameStream):
     def _can_open(self, channel: SealedChannel, rule: QueueRule, method: bytes) -> bool:
         """Return whether this machine can decrypt the queue's messages. If not, close the channel.
 
-        If the client consumed regardless, each delivery would be requeued until RabbitMQ's delivery
-        limit drops the message.
+        This is checked before the client starts to consume. Otherwise each delivery would fail and
+        be requeued, until RabbitMQ's delivery limit drops the message.
         """
         error, self._error = self._error, None
         if error is not None:
@@ -242,8 +242,9 @@ class ClientStream(FrameStream):
         """Handle a client's frame on the proxy's own channel, or on one that the proxy closed."""
         channels, method = self._channels, payload[:4] if kind == METHOD else b""
         if number == channels.own:
-            # The proxy is using this channel number itself. If the client wants to open it, the
-            # client must wait until the proxy has closed its channel.
+            # The proxy has opened a channel with this number for its own use. If the client now
+            # wants to open a channel with the same number, it must wait until the proxy has closed
+            # its own.
             if method == frames.CHANNEL_OPEN:
                 channels.in_use.add(number)
                 channels.on_change()

@@ -5,8 +5,8 @@ is `mandatory`, because RabbitMQ also confirms a message that no queue takes. On
 flight at a time, so that each answer can be matched to its copy.
 
 The proxy publishes the copies on a channel of its own, which has the highest number that the client
-doesn't use. When the client opens that number, the proxy closes its channel first and takes another
-one.
+doesn't use. If the client later opens a channel with that number, the proxy first closes its own
+channel, and then chooses another number.
 """
 
 from __future__ import annotations
@@ -45,8 +45,8 @@ class _Copy(NamedTuple):
     queue: str
     """The name of the queue to which the message is copied.
 
-    It is empty if the waiting copies already used too much memory to keep this message. When this
-    entry is processed, the delivery is then requeued instead of copied.
+    The name is empty if the proxy could not keep this message, because other refused messages
+    already took too much memory. The proxy then requeues the delivery instead of copying it.
     """
     properties: bytes = b""
     body: bytes = b""
@@ -57,7 +57,10 @@ class _Copy(NamedTuple):
 
 
 class RefusedMessages:
-    """Copies one connection's refused deliveries to other queues, one at a time."""
+    """Copies the deliveries that fail verification to separate queues, one at a time.
+
+    These are the *refused* messages. Each connection has one such object.
+    """
 
     def __init__(self, channels: Channels) -> None:
         self._channels = channels
@@ -65,7 +68,11 @@ class RefusedMessages:
         self._waiting: deque[_Copy] = deque()
         self._current: _Copy | None = None
         self._bytes = 0
-        """The total size of the refused messages whose copies the broker has not confirmed yet."""
+        """The total size of the messages that are waiting to be copied, or are being copied.
+
+        The proxy refuses a delivery that fails verification, and copies it to a separate queue so
+        that it isn't lost. The message counts here until the broker has confirmed that copy.
+        """
         self._returned = False
         self._declared = False
         """Whether the proxy has had to declare the queue for the message that it is copying now."""
@@ -75,10 +82,10 @@ class RefusedMessages:
     def put(
         self, channel: SealedChannel, tag: int, queue: str, properties: bytes, body: bytes
     ) -> None:
-        """Schedule a refused message to be copied to `queue`.
+        """Schedule a message that has failed verification to be copied to `queue`.
 
-        Once the copy is stored, the original delivery is acknowledged by its `tag`, unless that is
-        0.
+        Once the broker has stored the copy, the proxy acknowledges the original delivery, `tag`. A
+        `tag` of 0 means that the delivery needs no acknowledgement.
         """
         if len(self._waiting) >= MOST_WAITING:
             text = f"{MOST_WAITING} refused messages wait to be stored: set a prefetch limit"

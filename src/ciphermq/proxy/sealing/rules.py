@@ -72,8 +72,10 @@ class QueueRule:
         """Counts of refused messages, by error code."""
 
     def note_refused(self, refusal: BatchError) -> None:
-        """Count a refused message. For each error code, log the first, the tenth, the hundredth and
-        so on.
+        """Count a message that has failed verification.
+
+        For each error code, the first such message is logged, then the tenth, the hundredth and so
+        on.
         """
         self.refused[refusal.code] += 1
         count = self.refused[refusal.code]
@@ -88,13 +90,15 @@ class QueueRule:
             )
 
     def try_again(self) -> None:
-        """Try again to verify the message at which a fault of this machine stopped a consumer.
+        """Check whether the local fault that stopped a consumer, such as a missing key, is gone.
 
-        Raises the errors of `AmqpOpener.learn` if the fault remains.
+        This verifies the message that could not be opened once more. Raises the errors of
+        `AmqpOpener.learn` if the fault remains.
         """
         if (body := self.blocked) is not None:
-            # A `BatchError` means that this machine works again and the message itself is at fault.
-            # It will be moved to the queue for refused messages when it is redelivered.
+            # A `BatchError` means that the local fault is gone, and that the message itself is
+            # invalid. When the message is redelivered, it will be moved to the queue for refused
+            # messages.
             with suppress(BatchError):
                 self.opener.learn(body)
             self.blocked = None
@@ -169,10 +173,10 @@ class VhostRules:
         neutral = amqp_format.without_chosen_part(routing_key)
         if found is None or neutral == routing_key or found.routing_key == routing_key:
             return found
-        # The routing key is a queue name or reply address whose end RabbitMQ has generated. A
-        # malicious RabbitMQ could choose an ending that matches a different rule, such as one that
-        # doesn't encrypt. So look up the rule again without the generated part, and refuse the
-        # message if the result differs.
+        # The routing key is a queue name or reply address that ends in a part which RabbitMQ has
+        # generated. A malicious RabbitMQ could choose an ending that matches a different rule, such
+        # as one that doesn't encrypt. So look up the rule again without the generated part, and
+        # refuse the message if the result differs.
         meant = next((one for one in rules if matches_topic(one.routing_key, neutral)), None)
         if meant is not found:
             raise NoPublishRule(
@@ -231,7 +235,8 @@ class VhostRules:
 
     def _sealer(self, rule: PublishRule) -> AmqpSealer | None:
         if not rule.receivers:
-            if self._strict and not rule.plain:  # the rule was added before SEAL STRICT ON
+            # Strict mode refuses to add such a rule, but the rule may be older than SEAL STRICT ON.
+            if self._strict and not rule.plain:
                 raise NoPublishRule(
                     f"nothing was sent: the rule {rule.name!r} has no receivers, and is not PLAIN"
                 )

@@ -120,11 +120,14 @@ class SealingService:
     def check(
         self, vhost: str, client: Endpoint, listener: Listener, certificate_name: str | None
     ) -> None:
-        """Raise `SessionRefused` if the client may not read decrypted messages, or if its messages
-        would go unsealed although they must be sealed.
+        """Raise `SessionRefused` if this client may not use the vhost through this proxy.
 
-        A successful login at the broker doesn't prove that the client may read decrypted messages,
-        because the broker's administrators decide who has a login.
+        That is the case if the client may not read decrypted messages, or if its messages must be
+        encrypted but would not be.
+
+        A successful login at the broker doesn't prove that the client may read decrypted messages.
+        The broker's administrators decide who has a login, and they are not trusted with the
+        messages.
         """
         if not self.covers(vhost):
             if self.settings.strict:

@@ -22,8 +22,8 @@ from ciphermq.proxy.amqp.methods import INTERNAL_ERROR
 MOST_HEADER: Final = limits.MIB
 """The maximum payload of a content header frame.
 
-RabbitMQ can't split such a frame, and adds to it whenever it dead-letters the message. So it can
-exceed the frame size that was agreed on.
+RabbitMQ adds headers to a message each time that it dead-letters it, and can't split a content
+header into several frames. So such a frame can exceed the frame size that was agreed on.
 """
 
 _MOST: Final = {
@@ -113,7 +113,7 @@ class FrameStream(ABC):
         self.waits = False
         """Whether processing has stopped at a frame that must wait, for example for a key.
 
-        Further bytes are buffered until then.
+        Further bytes are buffered until processing resumes.
         """
         self.fault: AmqpFault | None = None
         """The framing error that has ended this stream."""
@@ -126,7 +126,8 @@ class FrameStream(ABC):
         self._held = 0
         """The total body bytes of all incomplete messages."""
         self.closing: set[int] = set()
-        """The channels that the proxy has closed, until their CloseOk arrives in this stream.
+        """The channels that the proxy has closed, and whose CloseOk has not yet arrived in this
+        stream.
 
         The proxy's own channel is in this set too, so that its frames are never forwarded.
         """

@@ -70,7 +70,8 @@ user are not listed, because they apply to the whole cluster.
 """
 
 _MOST_CUT_OFF: Final = 2
-"""How many brokers may drop a client's login without a Close before the proxy stops trying.
+"""If this many brokers have ended the connection during a client's login, without sending a Close,
+the proxy tries no further broker.
 
 By then the login itself is probably at fault. Each further broker would take 3 s to do the same,
 and the client would time out.
@@ -104,8 +105,8 @@ class Declined(msgspec.Struct, frozen=True):
     tried."""
 
     close: bytes | None
-    """The broker's Close frame, or None if the broker just ended the connection. Brokers do that to
-    old clients whose login is wrong.
+    """The broker's Close frame, or None if the broker just ended the connection. A broker does that
+    after a wrong login, if the client is too old to expect a Close.
     """
     elsewhere: bool = False
     """Whether the refusal concerns only this broker, so that another one may accept the client."""
@@ -124,9 +125,10 @@ class LoginCutOff(LoginFailed):
 
 
 class LimitsChanged(LoginFailed):
-    """The broker's Tune has lower limits than it had before, and the proxy's TuneOk is too high.
+    """The broker has lowered its limits since the proxy last connected to it.
 
-    The proxy had sent TuneOk early, based on the limits that it remembered.
+    To save a round trip, the proxy had sent its TuneOk before the broker's Tune arrived, based on
+    the limits that it remembered. That TuneOk now asks for too much.
     """
 
 
@@ -146,9 +148,10 @@ class ClientLogin:
         *,
         spare_channel: bool = False,
     ) -> None:
-        """Prepare the login from the client's `handshake`, with any replacements in `admission`.
+        """Prepare the login from the client's `handshake`.
 
-        With `spare_channel`, the proxy negotiates one more channel than the client can use, for
+        `admission` may replace the client's SASL mechanism and credentials. With `spare_channel`,
+        the proxy negotiates one more channel than the client can use, and keeps that channel for
         itself. Raises `Refusal` for a login that would give the client another identity.
         """
         self.spare_channel = spare_channel
@@ -197,10 +200,10 @@ class ClientLogin:
     def start_ok(self, port: int) -> bytes:
         """Return the StartOk frame to send to a broker. `port` is the connection's local port.
 
-        Brokers accept 4,096 bytes before the login (RabbitMQ from 4.1 on 8,192, or its configured
-        size), and end a connection that sends more. The proxy adds client properties of its own,
-        but doesn't know the broker's limit. So it omits any that would push the frame's size past
-        the next multiple of 4,096.
+        Before the login, a broker accepts frames of up to 4,096 bytes, and ends a connection that
+        sends a larger one. From RabbitMQ 4.1 on, the limit is 8,192 bytes or a configured size. The
+        proxy adds client properties of its own, but doesn't know the broker's limit. So it omits
+        any of its own properties that would push the frame's size past the next multiple of 4,096.
         """
         added = {**self._added, "amqpprox_host": f"(:{self._listen_port}) {_HERE}:{port}"}
         whole = write_start_ok(self._start_ok, added)
@@ -215,8 +218,8 @@ class ClientLogin:
 def _size_steps(frame: bytes) -> tuple[int, int]:
     """Return the size of the frame and that of its payload, each in steps of 4,096 bytes.
 
-    Up to 4,096 bytes give 0, up to 8,192 give 1, and so on. The payload counts separately, because
-    RabbitMQ applies its size limit to the payload.
+    Up to 4,096 bytes give 0, up to 8,192 give 1, and so on. The payload is measured separately,
+    because RabbitMQ applies its size limit to the payload.
     """
     return (len(frame) - 1) // limits.AMQP_FIRST_FRAME, (len(frame) - 9) // limits.AMQP_FIRST_FRAME
 

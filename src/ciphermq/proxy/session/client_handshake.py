@@ -1,8 +1,8 @@
-"""The handshake with a client, up to its Open, and while it waits for OpenOk.
+"""Handles a client from its connection until its session is open: the handshake and the wait.
 
 A PROXY header comes first if the listener requires one, then TLS, then AMQP, where the proxy acts
-as a broker. So a silent or hostile client costs the proxy a socket and a small object, and the
-brokers nothing.
+as a broker. No broker is contacted during the handshake. So a silent or hostile client costs the
+proxy only a socket and a small object, and costs the brokers nothing.
 
 If the C modules are compiled, `_answers.c` sends Start and Tune to a client without TLS that sends
 the expected frames. `ClientHandshake.catch_up` then takes over.
@@ -88,7 +88,8 @@ Some clients don't wait for OpenOk, but they send less than one full frame ahead
 """
 
 PROXY_SMALL_HANDSHAKE: Final = 16 * KIB
-"""A client's handshake up to this size is accepted even when the worker holds many others.
+"""A client whose handshake has at most this many bytes is accepted even when the worker's memory
+for unfinished handshakes is used up.
 
 Real handshakes take half a KiB.
 """

@@ -182,7 +182,7 @@ class Endpoint:
             self._loop.call_soon(self._on_ready)
 
     def _on_ready(self) -> None:
-        """Call the read callback for bytes that OpenSSL may hold, unless reading is paused."""
+        """Call the read callback, because OpenSSL may hold more bytes. Do nothing while paused."""
         if not self._paused and not self.closed:
             self._on_readable()
 
@@ -213,7 +213,8 @@ class Endpoint:
         at, size = self.sock.recv_into(view), len(view)
         if not at:
             return 0
-        # Return what was read: the next call meets any error again.
+        # Ignore an error in the further reads, so that the bytes read so far are returned. The next
+        # call will get the same error.
         with contextlib.suppress(OSError):
             while at < size and (got := self.sock.recv_into(view[at:])):
                 at += got
@@ -397,9 +398,10 @@ class Endpoint:
 
 
 def discard(end: Endpoint, on_done: Callable[[], None]) -> None:
-    """Read and drop what `end` still sends; call `on_done` at its CloseOk or the end of its stream.
+    """Read and drop everything that the peer still sends, up to its CloseOk.
 
-    This searches the raw bytes for the CloseOk, because the stream may not be at a frame boundary.
+    `on_done` is called at the CloseOk, or when the stream ends. This function searches the raw
+    bytes for the CloseOk, because the stream may not be at a frame boundary.
     """
     tail = b""
 

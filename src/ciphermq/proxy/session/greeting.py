@@ -7,7 +7,7 @@ channel-max or frame-max above their own. So each worker remembers each backend'
 Tune, and sends clients the lowest version and the lowest limits of all backends that they can
 reach. No client then relies on a feature that one backend lacks.
 
-Until a backend's Start is known, the first client waits a moment, while the proxy connects to some
+If no backend's Start is known yet, the first client waits a moment while the proxy connects to some
 backends, reads their Start and disconnects.
 """
 
@@ -76,7 +76,9 @@ A running broker sends its Start, which has the version, within milliseconds.
 """
 
 PROXY_START_PAUSE: Final = 5.0
-"""If no broker has told the proxy its version, how long until the proxy asks again."""
+"""The proxy asks the brokers for their version when it knows none. If no broker answers, it waits
+this many seconds before it asks again.
+"""
 
 PROXY_PROBED_AT_ONCE: Final = 8
 """The most brokers to which the proxy connects at once just to read their version.
@@ -94,7 +96,7 @@ class Greeting:
     def __init__(self, configuration: Configuration) -> None:
         self._configuration = configuration
         self.starts: dict[str, bytes] = {}
-        """The payload of each backend's last Start."""
+        """The payload of the last Connection.Start that each backend has sent, by backend name."""
         self.tunes: dict[str, Tune] = {}
         """The limits in each backend's last Tune."""
         self.frames: dict[str, tuple[bytes, bytes]] = {}
@@ -104,9 +106,8 @@ class Greeting:
         self._reachable: Sequence[Backend] | None = None
         """The backends that virtual hosts are mapped to, or None if the list must be recomputed.
 
-        The list is computed when a client connects, not at each change, because a configuration may
-        add thousands of virtual hosts at once. The attribute `properties` is computed late for the
-        same reason.
+        The list is recomputed only when a client connects, and not at each change, because a script
+        may add thousands of virtual hosts in a row. The same goes for the attribute `properties`.
         """
         self._asking: asyncio.Task[None] | None = None
         self._probes: set[asyncio.Task[None]] = set()
@@ -226,8 +227,9 @@ class Greeting:
     # --- probing backends ------------------------------------------------------------------------
 
     def probe(self, ask: Ask) -> asyncio.Task[None] | None:
-        """Ask the backends for their Start if none is known yet. Return the task to wait for, or
-        None if the client need not wait.
+        """Connect to some backends to read their Start, unless one backend's Start is known.
+
+        Return a task that the connecting client should wait for, or None if it need not wait.
         """
         if self._compute().product is not None:
             return None
@@ -272,8 +274,8 @@ class Greeting:
 
     def _answered(self, task: asyncio.Task[None]) -> None:
         self._asking = None
-        # Don't ask the backends for their Start again at once. Otherwise every client would have to
-        # wait while all backends are down.
+        # Pause before the next attempt to read the backends' versions. Otherwise, while all
+        # backends are down, every new client would have to wait for such an attempt.
         self._not_before = task.get_loop().time() + PROXY_START_PAUSE
 
 

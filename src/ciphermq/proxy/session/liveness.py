@@ -1,10 +1,10 @@
 """Distinguishes peers whose machine is gone from peers that are only slow to accept data.
 
 A broker that is out of memory may read nothing from publishers for hours, while its clients wait.
-TCP_USER_TIMEOUT would end their connections: the kernel counts a closed window as lack of progress,
-even if the other machine answers each probe. So this module reads the kernel's TCP_INFO: a machine
-is gone when it has not answered retransmitted data, a probe or a keepalive for as long as
-`ProxyTimeouts.stall` allows.
+The socket option TCP_USER_TIMEOUT would end those connections, because the kernel also times out if
+the peer's receive window stays closed, even though its machine answers each probe. So this module
+reads the kernel's TCP_INFO: a machine is gone when it has not answered retransmitted data, a probe
+or a keepalive for as long as `ProxyTimeouts.stall` allows.
 """
 
 from __future__ import annotations
@@ -59,7 +59,7 @@ class PeerWatch:
         return now - self._unresponsive_since.setdefault(end, now) >= stall
 
     def forget(self, kept: Iterable[Endpoint]) -> None:
-        """Forget all connections except these."""
+        """Forget what is known of all connections except those in `kept`."""
         there = set(kept)
         self._unresponsive_since = {
             end: since for end, since in self._unresponsive_since.items() if end in there

@@ -39,9 +39,9 @@ class TlsContexts:
         self._configuration = configuration
         self.former: TlsContexts | None = None
         if former is not None:
-            # `former` is the fallback while the new certificate and key don't match. But if no TLS
-            # client has connected since the previous change, `former` has never loaded its files.
-            # Then use its own fallback instead.
+            # `former` is the fallback while the new certificate and key don't match. But files are
+            # loaded only when a TLS client connects. If none has connected since the previous
+            # change, `former` has nothing loaded, so use the fallback that `former` itself had.
             former = former.former or former
             self.former = former if former.differs_only_in_certificate(configuration) else None
 
@@ -150,7 +150,7 @@ def _choose(named: dict[str, ssl.SSLContext]) -> Callable[[Any, str | None, Any]
 
 def _load_certificate(context: ssl.SSLContext, chain_file: str, key_file: str) -> None:
     def no_passphrase() -> str:
-        # Without this callback OpenSSL would ask on the terminal.
+        # Without this callback, OpenSSL would prompt for the key's passphrase on the terminal.
         raise ConfigError(f"the private key {key_file or chain_file} is encrypted: decrypt it")
 
     def load() -> None:

@@ -1,11 +1,12 @@
 """The tunnel between a client and its broker, from OpenOk until both connections are closed.
 
-A `Pump` forwards one direction. Nearly all bytes need no other work from the proxy, so
-`Pump._readable` does nothing else. If the C modules are compiled, a relay (`_relay.c`) forwards
-each direction instead, until one of them reads a partial frame or meets backpressure.
+A `Pump` forwards one direction. Forwarding is nearly all of the proxy's work, so `Pump._readable`
+does as little as possible. If the C modules are compiled, a relay (`_relay.c`) forwards each
+direction instead, until either relay reads a partial frame or meets backpressure.
 
-The side that ends first decides how the statistics count the session's end. The other side gets a
-Close with a reason if its stream is between two frames. Otherwise it only sees the stream end.
+The side that ends first decides how the statistics count the session's end. The proxy sends the
+other side a Close with a reason. If that side has received only part of a frame, no Close can be
+sent, and it only sees the connection end.
 """
 
 from __future__ import annotations
@@ -187,8 +188,8 @@ class Tunnel:
     def _on_relay_read(self, relay: Relay, size: int, sent: int | None) -> None:
         """Handle a read that the C forwarder (`_relay.c`) has left to Python.
 
-        That happens for a Close or CloseOk, a read that it couldn't forward whole, and the end of a
-        stream.
+        The C code does so in three cases: the data contained a Close or CloseOk, it could not
+        forward all of the data, or the stream has ended.
         """
         if self._relays is None:
             return
@@ -263,7 +264,7 @@ class Tunnel:
             self._close_without_broker(methods.CONNECTION_FORCED, text)
 
     def end(self) -> None:
-        """End the session now, and count it by the reason that has been recorded for its end."""
+        """End the session now. The statistics count it under the reason recorded earlier."""
         self._on_end(self._how)
 
     def forget_session(self) -> None:
@@ -471,8 +472,8 @@ class Pump:
             return
         self.scanner.scan(BUFFER, size)
         accepted = self.sink.write(VIEW[max(0, sent) : size])
-        # If the C code's send has failed, record its error, which is more telling than the error of
-        # the second attempt above.
+        # If the C code failed to send, record its error. That error says more than the one from the
+        # `write` above, which was the second attempt on a broken socket.
         if sent < 0:
             self.sink.error = OSError(-sent, os.strerror(-sent))
         if not accepted:
@@ -614,11 +615,12 @@ class GracefulClose:
                                      │ ──────── Close ─────────► │      it has received all frames
                                      │ ◄─────── CloseOk ──────── │
 
-    So the broker receives everything that the client published before it read the Close.
+    So the broker receives everything that the client published before the client saw the proxy's
+    Close.
     """
 
     def __init__(self, pump: Pump, on_closed: Callable[[bool], None]) -> None:
-        """Take over the client's direction from `pump`.
+        """Take over from `pump`, which has forwarded the client's bytes until now.
 
         `on_closed` is called when the client has answered or disconnected. Its argument says
         whether the broker has received only whole frames, so that a Close can be sent to it.
@@ -630,8 +632,8 @@ class GracefulClose:
         self._forwarded, self._missing = pump.scanner.begun, pump.scanner.missing
         """The state of a frame that was only partly forwarded when the closing began.
 
-        `_forwarded` has its first bytes if they were too few to give its size. Otherwise `_missing`
-        is the number of bytes still to come.
+        If too few bytes were forwarded to tell the frame's size, `_forwarded` holds those bytes.
+        Otherwise `_missing` is the number of bytes still to come.
         """
         self._frames.feed(self._forwarded)
         self._on_closed = on_closed

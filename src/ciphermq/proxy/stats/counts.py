@@ -143,10 +143,11 @@ class StatTotals(msgspec.Struct):
     sources: dict[str, Counts] = {}
 
     def count(self, counts: Counts, lines: StatKeys) -> None:
-        """Add counts to every group of a session.
+        """Add a session's counts to the overall total, and to its vhost, backend and source.
 
         Clients can connect from any number of machines and, if there is a default farm, name any
-        number of virtual hosts. So the number of groups of both kinds is limited.
+        number of virtual hosts. So only a limited number of sources and of virtual hosts get their
+        own counts.
         """
         self.overall.add(counts)
         source, vhost = lines.source, lines.vhost

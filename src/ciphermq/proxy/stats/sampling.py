@@ -97,8 +97,8 @@ class Sampler:
             if report is None or self._deaths[number] != deaths[number]:
                 # The worker has died, possibly during this poll. Keep counting its last report
                 # until the method `lost` moves it into the totals of dead workers. Otherwise the
-                # counters would fall and rise again, which monitoring would read as a restart
-                # followed by traffic.
+                # counters would fall and rise again, and a monitoring system would take that for a
+                # counter reset followed by a burst of traffic.
                 if (last := self._last.get(number)) is not None:
                     tally.add(last.tally.without_gauges())
                     process.add(ProcessUsage(last.process.user, last.process.system))

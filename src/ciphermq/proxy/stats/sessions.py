@@ -46,9 +46,9 @@ class SessionTotals:
         together: dict[StatKeys, Counts] = {}
         for session in sessions:
             keys = self._keys(session)
-            # Until a session is admitted, count it only in the gauges. It may still move to another
-            # group (vhost or source), which would make the first group's counters fall. Monitoring
-            # reads a falling counter as a restart.
+            # Until a session is admitted, count it only in the gauges. Its vhost or its client's
+            # name may still change. Its traffic would then be counted under the new name, and the
+            # counters of the old name would fall. Monitoring reads a falling counter as a restart.
             counts = Counts(paused=int(session.paused), active=1)
             if session.counted is not None:
                 counts = _counts(session)
@@ -73,8 +73,8 @@ class SessionTotals:
     def _keys(self, session: ProxySession) -> StatKeys:
         """Return the keys under which a session is counted.
 
-        A virtual host that is not mapped gets no group of its own, because clients can make up any
-        number of such names.
+        If the session's virtual host is not mapped to any backend, it is not counted by vhost,
+        because clients can make up any number of such names.
         """
         backend = session.backend
         if session.counted is not None:

@@ -77,7 +77,7 @@ async def serve(
     handler: Callable[[asyncio.StreamReader, asyncio.StreamWriter], Awaitable[None]],
     control: socket.socket | None,
 ) -> asyncio.Server:
-    """Serve `control` with `handler`. The socket's file stays when this process ends."""
+    """Serve the control socket with `handler`. The socket's file stays when this process ends."""
     # From version 3.13, Python removes the socket's file when the server closes. Prevent that,
     # because a new process may have taken the socket over.
     leave: dict[str, Any] = {"cleanup_socket": False} if sys.version_info >= (3, 13) else {}

@@ -259,8 +259,9 @@ class Supervisor(ControlledProxy):
             os._exit(1)
         self._end_requested_at = now
         if self._replaced:
-            # A service manager that stops the proxy signals all of its processes. So a process that
-            # has been replaced must close its remaining sessions now, too.
+            # After a restart, this old process may still be serving sessions. If it gets a signal
+            # to stop, a service manager is probably stopping the whole proxy. So close those
+            # sessions now too.
             self._in_background(self._on_steering, self._stopping())
         self.exit()
 
@@ -402,8 +403,10 @@ class Supervisor(ControlledProxy):
     async def _ask_all(
         self, question: messages.Steering, max_wait: float = limits.PROXY_ANSWER_TIMEOUT
     ) -> list[Any]:
-        """Ask every process that has sessions, and return the answers. These are the workers, and
-        the old process if this one has replaced it.
+        """Ask every process that has sessions, and return the answers.
+
+        The processes that have sessions are the workers and, after a restart, the old proxy process
+        that this one has replaced.
         """
         asking = [self._workers.ask_all(lambda _: question, max_wait=max_wait)]
         if self._old_process is None:
@@ -514,8 +517,8 @@ class Supervisor(ControlledProxy):
         """Apply a message from the new process to the sessions that are left here."""
         match message:
             case messages.Apply():
-                # A replaced process has no listening sockets and no metrics page, so the change
-                # concerns only its sessions.
+                # This process has been replaced by a new one, and has no listening sockets and no
+                # metrics page, so the change concerns only its sessions.
                 self.configuration = message.change.apply(self.configuration)
                 await self._ask_all(message)
             case messages.ListSessions():

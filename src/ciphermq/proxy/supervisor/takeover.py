@@ -256,8 +256,8 @@ class OldProcess:
     ) -> None:
         """Disconnect the old process's sessions whose encryption rules have changed.
 
-        The new process has to select these sessions. The old process may run an older version, so
-        it is not sent all encryption settings (see `for_sessions`).
+        The old process can't select these sessions itself. It may run an older version, so it is
+        not sent all encryption settings (see `for_sessions`).
         """
         if asked is not None:
             await asked
@@ -299,10 +299,11 @@ async def _ignore(_: Any, __: list[int]) -> None:
 
 
 def for_sessions(change: Change) -> Change | None:
-    """Return `change` as it is sent to the old process after a restart, or None to send nothing.
+    """Return the form of `change` to send to the old process after a restart, or None.
 
-    Settings that an older version may not know are removed. The old process needs changes only for
-    its remaining sessions.
+    The old process needs changes only for its remaining sessions, and may run an older version. So
+    settings that an older version may not know are removed. None means that nothing is left to
+    send.
     """
     match change:
         case ReplaceAll(configuration):

@@ -25,8 +25,9 @@ def narrowings(client: str, before: Access, after: Access) -> Iterator[str]:
         )
     kept = after.grants(client)
     for action, target in before.grants(client):
-        # An old right is kept if a new pattern matches the old pattern's own text, with its stars
-        # read as plain characters. The new pattern then matches every name that the old one does.
+        # Check whether a new rule still grants this right. To compare two patterns, match the old
+        # pattern's text, with its stars read as plain characters, against the new pattern. If it
+        # matches, the new pattern matches every name that the old one does.
         if not any(
             granted in {action, "administer"}
             and each.kind == target.kind

@@ -77,8 +77,9 @@ class ResourceKind(Enum):
     PAYLOAD = "payload"
     """The queue for the chunks of a large payload."""
     DELIVERY = "the payload of a delivery"
-    """The large payload that a delivered message stands for. A client counts as its owner while it
-    has that delivery unacked on the connection that asks.
+    """A large payload whose manifest was delivered to a client. The manifest is the small message
+    that a queue holds in place of the payload. The client counts as the payload's owner while the
+    manifest is unacked on the connection that sends the request.
     """
     GROUP = "the queue of the group"
     BATCH = "batch"
@@ -192,8 +193,8 @@ RIGHTS: Final[Mapping[tuple[Action, ResourceKind], Right]] = {
 """Who may take an action. Actions that are not listed are refused to everybody.
 
 For example, clients can't declare inboxes and dead-letter queues, and nothing can be bound to the
-default exchange. The right to publish to a queue by its name is only checked if the default
-exchange is closed.
+default exchange. The right to publish to a queue by its name is not checked while the setting
+`default_exchange` is "open".
 """
 
 _OBJECT: Final[Mapping[ResourceKind, str]] = {
@@ -327,7 +328,11 @@ class Access:
         return self.rule_for(client, action, resource)
 
     def rule_for(self, client: str, action: str, resource: Resource) -> str:
-        """Return the text of a rule that would grant `action` without taking other rights away."""
+        """Return the text of an access rule that would grant `action` to `client`.
+
+        A client's first rule normally takes away the rights that it has as an owner. So the
+        suggested rule sets `keep_ownership` where that is needed.
+        """
         kind = _OBJECT[resource.kind]
         target = kind if kind == "broker" else f"{kind}:{_lasting_name(resource)}"
         keep = action != "dead-letter" and not self.has_rules(client)
@@ -383,9 +388,9 @@ class Access:
             decision = self.explain(client, action, resource)
             rule = f"; a rule that would allow it: {decision.rule}" if decision.rule else ""
             reason = decision.reason
-            # If the queue doesn't exist, add a hint that a group of clients may be missing. But
-            # that hint would reveal whether the queue exists, and a client that is restricted by
-            # access rules must not learn that. So such a client gets the hint in either case.
+            # A missing queue may be the queue of a client group that was never created, so add a
+            # hint about that. A client that is restricted by access rules must not learn whether
+            # the queue exists. So such a client gets the hint even if the queue exists.
             if not resource.owner or self.has_rules(client):
                 reason += _missing_group_hint(action, resource)
             raise AccessRefused(f"{client!r} may not {action.value} {resource}: {reason}{rule}")
@@ -397,8 +402,8 @@ def queue_to_declare(name: str, client: str) -> Resource:
         raise AccessRefused(
             f"{name!r} can't be declared: a dead-letter queue is made with the first dead letter"
         )
-    # A plain queue with the inbox's name would prevent the client from registering its key record,
-    # which creates the inbox.
+    # A client's inbox has the client's name, and is created when the client registers its key
+    # record. An ordinary queue with that name would make the registration fail.
     if name == client:
         raise AccessRefused(f"the inbox {name!r} can't be declared: it comes with your key record")
     if (payload := parse_queue(name)) is not None:
@@ -478,10 +483,11 @@ def _lasting_name(resource: Resource) -> str:
 
 
 def _missing_group_hint(action: Action, resource: Resource) -> str:
-    """Return a hint for the refusal if the queue's name could be that of a group of clients.
+    """Return a hint to append to a refusal, if the queue's name has the form of a group's name.
 
-    If the group doesn't exist, its queue looks like a missing ordinary queue. The refusal then
-    suggests an access rule for that queue, which would not help.
+    A group of clients shares a queue that is named after the group. If nobody has created the
+    group, the refusal suggests an access rule for that queue, which would not help. The hint says
+    how to create the group instead.
     """
     owner = group_owner(resource.name)
     if (action, resource.kind) != (Action.CONSUME, ResourceKind.QUEUE) or owner is None:

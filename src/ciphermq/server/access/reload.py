@@ -110,8 +110,8 @@ class AccessReloader(Reloader):
         # Read the file now and again after a wait, and accept it only if both reads agree. A
         # half-written file may be valid, but grant fewer or more rights than intended.
         content = await asyncio.to_thread(_content, path)
-        # If a SIGHUP arrives during the wait, stop here. The next check, which follows at once,
-        # handles the signal.
+        # If a SIGHUP arrives during the wait, abandon this reload. The signal triggers another
+        # reload at once.
         with suppress(TimeoutError):
             async with asyncio.timeout(_SETTLE if requested else self._settle_unasked):
                 await self._woken.wait()

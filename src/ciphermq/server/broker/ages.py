@@ -1,7 +1,7 @@
 """Computes the age of a queue's messages, for operators and for receivers that delete old keys.
 
-Both ages (how long the oldest message has waited, and when the oldest batch was sealed) need a pass
-over the queue's entries, so neither is part of `Queue.info`.
+There are two ages: how long the oldest message has waited, and when the oldest batch was sealed.
+Computing either takes a pass over the queue's entries, so neither is part of `Queue.info`.
 """
 
 from __future__ import annotations
@@ -23,7 +23,10 @@ def earliest(times_ms: Iterable[int], since_ms: int = 0) -> int:
 
 
 def oldest_message_ms(queue: Queue) -> int:
-    """Return since when the oldest ready, unacked or retried message has waited, or 0 if none."""
+    """Return the time at which the queue's oldest message began to wait, or 0 if there is none.
+
+    This covers messages that are ready, unacked, or waiting for a retry.
+    """
     entries = chain((held.entry for held in queue.held.values()), queue.retried)
     return earliest(chain((entry.waiting_ms for entry in entries), [queue.oldest_ready_ms()]))
 
@@ -31,8 +34,9 @@ def oldest_message_ms(queue: Queue) -> int:
 def needs_key(entry: QueueEntry) -> bool:
     """Whether a receiver should keep the key that decrypts the batch of this queue entry.
 
-    Dead letters from a sender that the receiver has refused don't count. Otherwise that sender
-    could stop the receiver from deleting its old keys.
+    A receiver keeps its old private keys while queued batches may still need them. A dead letter
+    doesn't count if the receiver rejected it because its sender is not allowed. Otherwise such a
+    sender could stop the receiver from deleting its old keys.
     """
     if (dead := entry.dead) is None or entry.batch.foreign:
         return not entry.batch.foreign

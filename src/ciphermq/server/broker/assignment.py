@@ -13,8 +13,8 @@ the messages. Every delivery carries the whole batch, so the parts are no smalle
 A *poison message* crashes its consumer: a process that runs out of memory, or crashes in a C
 library, can neither nack nor reject. Messages that were unacked during several consumer crashes are
 poison-message *candidates*. They are delivered in small groups and then one by one, still in order,
-and *isolated*: with no other delivery beside them. The harmless ones are acknowledged, and the
-poison message is found because it is alone.
+and *isolated*: with no other delivery beside them. The harmless candidates are acknowledged. The
+poison message gives itself away by crashing a consumer that has no other message.
 """
 
 from __future__ import annotations
@@ -201,8 +201,8 @@ class Assignment:
 def _next_candidates(entry: QueueEntry) -> Bitmap:
     """Return the suspected poison messages to deliver next, or 0 for an ordinary delivery.
 
-    The result is 0 unless the entry's first ready message is suspected of crashing consumers. It is
-    then either that message alone, or a small group that begins with it.
+    If the entry's first ready message is suspected of crashing consumers, the result is either that
+    message alone, or a small group of suspects that begins with it.
     """
     if entry.history is None or entry.history.crashes is None or entry.queue.is_dead:
         return 0

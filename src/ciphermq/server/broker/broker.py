@@ -61,7 +61,7 @@ _SWEEP: Final = 256
 block the event loop.
 """
 _SWEEP_CHUNKS: Final = 2048
-"""Maximum chunks of large payloads that one call of `sweep` removes, which takes 5 ms."""
+"""The most chunks of large payloads that one call of `sweep` removes. That many take 5 ms."""
 
 
 class Accepted(NamedTuple):
@@ -351,7 +351,7 @@ class Broker:
     def cancel(self, number: int, *, release: bool, now: int) -> ConsumerSink | None:
         """Stop delivering to the consumer; return its sink, or None if there is no such consumer.
 
-        With `release`, its unacked messages become ready again.
+        With `release`, the consumer's unacked messages become ready again.
         """
         consumer = self.state.deliveries.consumers.get(number)
         if consumer is None:
@@ -391,7 +391,7 @@ class Broker:
             self._retries.returned(held, now, delivered=False)
 
     def requeue(self, client: str, batch_id: bytes, now: int) -> None:
-        """Redeliver a client's unacked message. The message must be of an extension's kind.
+        """Redeliver a client's unacked message, of the kind that an extension adds.
 
         Raises `NotFound` if no queue holds the message, `AccessRefused` if it belongs to another
         client.
@@ -445,7 +445,8 @@ class Broker:
     def _ack_late(self, owner: object, tag: int, bits: Bitmap | None) -> None:
         """Accept an ack that arrives after the queue's ack timeout.
 
-        The consumer has done the work, so messages that were not redelivered yet are removed.
+        The timeout has requeued the messages, but the consumer has now processed them. So remove
+        those that have not been redelivered yet.
         """
         late = self.state.deliveries.late(owner, tag)
         if late is not None:
@@ -489,7 +490,10 @@ class Broker:
     def _find(
         self, owner: object, tag: int, bits: Bitmap | None, now: int
     ) -> tuple[Unacked, Bitmap] | None:
-        """Return the delivery and the unsettled part of `bits`, or None if all are settled."""
+        """Return the delivery `tag`, and those of its messages in `bits` that are still unsettled.
+
+        Returns None if there are no such messages. If `bits` is None, it stands for all messages.
+        """
         held = self.state.deliveries.find(owner, tag)
         if held is None:
             return None
@@ -510,7 +514,7 @@ class Broker:
     def batch_damaged(self, batch: StoredBatch, detail: str, now: int) -> None:
         """Dead-letter the ready messages of a batch whose stored bytes are damaged.
 
-        Messages that are in a dead-letter queue already stay there, and are held back from
+        Any messages that are already in a dead-letter queue stay there, and are held back from
         delivery.
         """
         for entry in batch.all_entries():
@@ -556,10 +560,10 @@ class Broker:
         return None if soonest == math.inf else int(soonest)
 
     def sweep(self, now: int) -> list[Consumer]:
-        """Handle a limited number of due timeouts, back-offs, expiries and old dedup entries.
+        """Handle some of the timers that are due: ack timeouts, back-offs, expiries and so on.
 
-        There is more to do while `next_deadline` is not in the future. Returns the exclusive
-        consumers that an ack timeout has ended.
+        Each call handles a limited number, so call again if `next_deadline` is not in the future
+        afterwards. Returns the exclusive consumers that an ack timeout has ended.
         """
         state = self.state
         ended = self._time_out(now)
@@ -587,13 +591,14 @@ class Broker:
 
     def _time_out(self, now: int) -> list[Consumer]:
         """Requeue the timed-out deliveries; return the exclusive consumers that this has ended."""
-        stalled: dict[Queue, int] = {}  # the tag of each exclusive queue's oldest unacked delivery
+        # For each queue with an exclusive consumer, the tag of its oldest unacked delivery.
+        stalled: dict[Queue, int] = {}
         for held in self.state.deliveries.overdue(now, _SWEEP):
             queue = held.entry.queue
-            # A handler that keeps order only within each ordering key settles messages out of
-            # order. So in a queue with an exclusive consumer, a delivery may have timed out only
-            # because it waited for an earlier message with the same key. Only the oldest unacked
-            # delivery is blamed for the timeout.
+            # An exclusive consumer may process messages with different ordering keys in parallel,
+            # and so settle them out of order. A delivery may then have timed out only because it
+            # waited for an earlier message with the same key. So blame the timeout only on the
+            # queue's oldest unacked delivery.
             waited = queue.exclusive and held.tag > stalled.setdefault(
                 queue, next(iter(queue.held))
             )

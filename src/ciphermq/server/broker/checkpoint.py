@@ -6,9 +6,10 @@ copy-on-write: before a batch changes, the broker passes it to the `Collector`, 
 batch unless it has done so already. Pages (runs of waiting batches that are stored on disk) need no
 such care, because they never change on the disk.
 
-Most batches in memory are whole and in only one queue (*plain*, see `pages`). They are saved in
-pages that only the checkpoint uses. Each other batch is saved as the COPY record that compaction
-would write, and is restored by replaying that record.
+Most batches in memory are *plain*: none of their messages was delivered, and only one queue holds
+them (see the module `pages`). The checkpoint writes these batches to pages of its own. It saves
+each remaining batch as a COPY record, like those that compaction writes, and restores the batch by
+replaying that record.
 """
 
 from __future__ import annotations
@@ -34,7 +35,7 @@ _STEP: Final = 512
 
 
 class SavedBatch(msgspec.Struct, frozen=True, array_like=True):
-    """A batch that a checkpoint saves individually, and not in a compact table with others."""
+    """A batch that a checkpoint saves on its own, instead of as a row in a page of batches."""
 
     copy: bytes
     """The batch's encoded `CopyRecord`."""
@@ -58,8 +59,8 @@ class SavedState(msgspec.Struct, frozen=True, array_like=True):
     decodes.
     """
     ended: list[tuple[str, int]]
-    """The client and id of each large payload that is about to be deleted, because no queue holds
-    its message any more.
+    """The sender and id of each large payload that is about to be deleted, because no queue holds
+    its manifest (the small message that represents the payload) any more.
     """
     seen: list[SavedSlice]
     """The parts of the deduplication table."""
@@ -94,9 +95,10 @@ class Collector:
         self._topology = topology.snapshot()[1]
         self._pages = pager.summaries()
         self._ended = state.payloads.ended()
-        # The deduplication table is divided into slices, each of which knows the number (lsn) of
-        # its journal record. Save these numbers now: compaction may write a slice to the journal
-        # again while we collect, and a crash could lose that newer record.
+        # The deduplication table is divided into slices, and each slice remembers the number (lsn)
+        # of the journal record that stores it. Save these numbers now: compaction may write a slice
+        # to the journal again while this checkpoint is being made, and a crash could lose that
+        # newer record.
         self._slices = [(slice_, slice_.lsn) for slice_ in state.dedup.closed()]
         self._left = dict(state.batches)
         self._rows: dict[Queue, list[PageRow]] = {}
@@ -165,8 +167,9 @@ class Collector:
             self._pager.store.free(page.ref)
             yield
         pages.sort(key=itemgetter(0))
-        # The remaining batches lie between the first and the last batch of an existing page on
-        # disk. Pages must not overlap, so these batches are saved individually.
+        # The batches in `left` went into no new page, because their queue positions fall within the
+        # range of an existing page. Pages must not overlap, so these batches are saved
+        # individually.
         self._batches += [(seq, _copy_of_row(queue, row)) for seq, row in left.items()]
 
     def saved(self) -> SavedState:

@@ -151,9 +151,9 @@ class DeadLetters:
             return targets
         dead = self._topology.dead_queue(queue)
         if dead.spec.owner != spec.owner:
-            # The dead-letter queue has a different owner than the queue itself. Call `guard`, which
-            # applies the access rules, only so that it can report this. Ignore its answer, because
-            # the messages have no other place to go.
+            # Another client owns this queue's dead-letter queue. `guard` applies the access rules
+            # to that case, and is called here only so that it can report it. Ignore its answer,
+            # because the messages have no other place to go.
             self.guard(spec, dead.spec)
         return [dead]
 
@@ -199,7 +199,7 @@ class DeadLetters:
         return min(found, key=lambda each: each[0].pos)
 
     def drop(self, entry: QueueEntry, bits: Bitmap) -> None:
-        """Delete dead letters that are not unacked."""
+        """Delete the dead letters `bits` of an entry. None of them may be unacked."""
         record = AckRecord(entry.queue.id, entry.pos, bitmap.encode(bits, entry.batch.count))
         self._state.append(RecordKind.ACK, record)
         self._state.remove_ready(entry, bits)
@@ -277,11 +277,11 @@ class RunningRedrive:
         self.moved = 0
 
     def step(self, entries: int, now: int) -> bool:
-        """Try to move the next `entries` entries back; return whether there is more to do.
+        """Redrive the dead letters of up to `entries` queue entries; return whether more remain.
 
-        Messages that can't go back stay where they are, and the redrive goes on. If nothing could
-        be moved at all, the last step raises `NotFound` for a deleted queue, `QueueFull`, or
-        `AccessRefused`.
+        Messages that can't return to their original queue stay where they are, and the redrive goes
+        on. If nothing could be moved at all, the last step raises `NotFound` for a deleted queue,
+        `QueueFull`, or `AccessRefused`.
         """
         for _ in range(min(entries, len(self._entries))):
             most = limits.MAX_BATCH_MESSAGES if self._left is None else self._left

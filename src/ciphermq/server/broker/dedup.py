@@ -3,7 +3,7 @@
 Batches are remembered by (client, batch id) for a time window, with a fingerprint of their bytes.
 The fingerprint distinguishes a duplicate from another batch with the same id. Batches are stored in
 *slices* of up to a second or two. A slice expires as a whole, and is written to the journal again
-as a whole when the segment with its records is dropped.
+as a whole before compaction deletes the journal segment that holds its records.
 
 A slice stores its batches in rows of equal size, and an index leads to them::
 
@@ -11,14 +11,14 @@ A slice stores its batches in rows of equal size, and an index leads to them::
             other bits, the row, and the number of the slice
     row     id, fingerprint, client
 
-A checkpoint writes the slices to the disk, and they then leave memory. Only the index stays, with
-about ten bytes for each batch. The index alone recognises nearly all new ids as new, so rows are
-read back only for a duplicate, and for one new id in 2,000.
+A checkpoint writes the slices to the disk, and their rows are then dropped from memory. Only the
+index stays, with about ten bytes for each batch. The index alone recognises nearly all new ids as
+new, so rows are read back only for a duplicate, and for one new id in 2,000.
 
 An expired slice leaves its entries in the index. These stale entries are removed when the next
-entry is added to the same bucket. Clients choose the ids, so the hash is Python's own for bytes,
-which has a random key in each process: nobody can fill a single bucket, or have rows read for each
-new id.
+entry is added to the same bucket. Clients choose the ids, so the index uses Python's built-in hash
+of bytes, which has a random key in each process. So no client can pick ids that all fall into one
+bucket, or that each cause a read from disk.
 
 `python -m bench tables` compares this design with hash tables in mapped files, SQLite and LMDB.
 """
@@ -77,13 +77,13 @@ class SliceStore(Protocol):
     """Stores completed parts of the deduplication table (`Slice` objects) on disk."""
 
     def write(self, data: bytes) -> Ref:
-        """Store a part of the table. This never fails: if the disk is full, it stays in memory."""
+        """Store a `Slice`. This never fails: if the disk is full, the data stays in memory."""
 
     def read(self, ref: Ref) -> bytes:
-        """Return a stored `Slice`, or raise `Unavailable`, after which the broker must stop."""
+        """Return a stored `Slice`. If this raises `Unavailable`, the broker must stop."""
 
     def free(self, ref: Ref) -> None:
-        """Note that a stored `Slice` is not needed any more, except by checkpoints."""
+        """Note that the broker no longer needs a stored `Slice`. A checkpoint may still need it."""
 
 
 class Slice:
@@ -262,7 +262,7 @@ class Dedup:
                 break
 
     def forget(self, client: str, batch_id: int) -> None:
-        """Forget a batch that was not stored."""
+        """Remove a batch from the deduplication table, because storing the batch has failed."""
         key = batch_id.to_bytes(_ID_SIZE, "big")
         while (found := self._locate(client, key)) is not None:
             slice_, at = found
@@ -279,7 +279,7 @@ class Dedup:
             self.entries -= 1
 
     def _expire(self) -> int:
-        """Forget the oldest part of the table; return how many batches it contained."""
+        """Forget the deduplication table's oldest slice; return how many batches it contained."""
         slice_ = self._slices.popleft()
         del self._numbered[slice_.number]
         self.entries -= slice_.count
@@ -308,10 +308,10 @@ class Dedup:
     # --- in the journal -----------------------------------------------------------------------
 
     def before(self, lsn: int) -> Iterator[Slice]:
-        """Return the table's slices that may have a journal record older than the record `lsn`.
+        """Return the slices that may depend on a journal record from before the record `lsn`.
 
-        A slice is a group of batch ids that expire together. No further batch is added to the
-        returned slices.
+        A slice is a part of the deduplication table: a group of batch ids that expire together. No
+        further batch is added to the returned slices.
         """
         self._closed = True
         return (slice_ for slice_ in list(self._slices) if slice_.lsn < lsn and slice_.count)
@@ -336,9 +336,9 @@ class Dedup:
         for client, packed in record.seen.items():
             for at in range(0, len(packed), _WHOLE):
                 key = packed[at : at + _ID_SIZE]
-                # Skip a batch that is known already. That happens if a crash interrupted the
-                # compaction that wrote this record, so that the batch's own record is still in the
-                # journal.
+                # The table may know the batch already. Compaction writes this record before it
+                # deletes the batch's original record. If a crash came in between, the journal has
+                # both.
                 if self._locate(client, key) is None:
                     if len(slice_.rows) == _MAX_ROWS * _ROW:
                         slice_ = self._begin(lsn, record.newest_ms)
@@ -382,7 +382,7 @@ class Dedup:
         return slice_.ref
 
     def restore(self, slice_: SavedSlice, data: bytes) -> None:
-        """Restore a part of the table from a checkpoint. `data` is the stored slice's content."""
+        """Restore a slice of the table from a checkpoint. `data` holds the slice's stored rows."""
         stored = _decode(data)
         restored = self._begin(slice_.lsn, slice_.oldest_ms)
         restored.newest_ms, restored.ref = slice_.newest_ms, slice_.ref

@@ -56,8 +56,9 @@ class ConnectionDeliveries:
         self.late: dict[int, tuple[QueueEntry, Bitmap]] = {}
         """Deliveries that timed out recently, by tag."""
         self.stalled_on: dict[int, tuple[int, Bitmap]] = {}
-        """For each consumer, the message that it was working on when an ack timeout last occurred.
-        The value is the position of the message's queue entry, and the message's bit in that entry.
+        """For each consumer, the message that it was working on when one of its deliveries timed
+        out. The value is the position of the message's queue entry, and the message's bit in that
+        entry.
         """
 
 
@@ -273,10 +274,10 @@ class Deliveries:
             del connection.late[next(iter(connection.late))]
 
     def forget_late(self, owner: object, tag: int, bits: Bitmap | None) -> None:
-        """Note a nack for a delivery that has already timed out.
+        """Note that the consumer has nacked the messages `bits` of a timed-out delivery.
 
-        The consumer may later ack "all remaining messages" of that delivery, and that ack must not
-        remove the nacked ones.
+        A late ack for such a delivery is still accepted, and may cover "all remaining messages".
+        That ack must not remove the nacked messages, so this method forgets them.
         """
         connection = self._connections.get(id(owner))
         if connection is not None and (found := connection.late.get(tag)) is not None:
@@ -294,8 +295,9 @@ class Deliveries:
     def blame_timeout(self, held: Unacked) -> bool:
         """Note that a delivery has timed out; return whether its consumer was working on it.
 
-        If a consumer has settled nothing since an earlier timeout, it is still stuck at that
-        earlier message, and has not seen the messages that it was sent since.
+        Suppose that an earlier delivery to this consumer has timed out, and the consumer has
+        settled nothing since. It is then probably still stuck at that earlier message, so later
+        messages are not blamed.
         """
         if held.waits:
             return False
@@ -335,21 +337,29 @@ class Deliveries:
                 self._wake(consumer.queue)
 
     def end_isolations(self, now: int, most: int) -> None:
-        """Resume deliveries to consumers whose wait after a suspected poison message is over.
+        """Resume deliveries to the consumers whose isolation time is over.
 
-        A consumer that gets such a message gets nothing else for `CANDIDATE_ISOLATION` seconds at
-        most.
+        After a consumer has received a suspected poison message, it gets no other delivery for up
+        to `CANDIDATE_ISOLATION` seconds.
         """
         for held in self.isolations.due(now, most):
             self._isolate(held, self._connection(held.owner), -1)
 
     def is_isolating(self, owner: object) -> bool:
-        """Whether the connection has suspected poison messages that are still in isolation."""
+        """Whether a consumer of this connection is isolated with a suspected poison message.
+
+        Such a consumer gets no other delivery for a while, so that a crash can be traced to the
+        message.
+        """
         connection = self._connections.get(id(owner))
         return connection is not None and connection.isolated > 0
 
     def blamed(self, owner: object) -> Iterable[Unacked]:
-        """Return the deliveries that a lost connection's consumers may have been working on."""
+        """Return the unacked deliveries that may be to blame if the connection `owner` is lost.
+
+        These are each consumer's oldest deliveries, which it may have been working on, and any
+        deliveries of suspected poison messages.
+        """
         seen: Counter[int] = Counter()
         found = []
         for held in self.held_by(owner):

@@ -35,8 +35,10 @@ class DeliveryHistory(msgspec.Struct, gc=False, eq=False, weakref=False):
     was_due_ms: int = 0
     """When the entry's delay ended, or 0 if it had none. This is not stored in the journal."""
     backs_off: bool = False
-    """Whether `due_ms` is the end of a retry's back-off, and not of a delay that the sender chose.
-    This occurs in a cluster, which retries a batch by publishing it again with a due time.
+    """Whether `due_ms` marks the end of a back-off before a retry. Otherwise it marks the end of a
+    delay that the sender chose.
+
+    It can be true in a cluster, which retries a batch by publishing it again with a due time.
     """
 
     @property

@@ -1,10 +1,10 @@
-"""Rejoins the messages of a batch after they have left their queue one by one.
+"""Merges the queue entries that arise when a batch's messages are rejected or redriven singly.
 
 Each rejection creates a separate entry in the dead-letter queue, and each redrive creates one in
-the original queue. But a delivery always carries the whole sealed batch, as does a message in
-RabbitMQ, even if it is for only one of the batch's messages. So a batch's entries in one queue are
-merged before they are delivered. Dead letters keep their own reasons, as the `parts` of the merged
-entry's `DeadInfo`.
+the original queue. Delivering these entries separately would be wasteful: a delivery always carries
+the whole sealed batch, even if it is for only one of the batch's messages. The same holds for a
+message in RabbitMQ. So a batch's entries in one queue are merged before they are delivered. Dead
+letters keep their own reasons, as the `parts` of the merged entry's `DeadInfo`.
 """
 
 from __future__ import annotations
@@ -41,8 +41,8 @@ its reason and detail.
 def merge_siblings(state: BrokerState, entry: QueueEntry) -> None:
     """Merge into `entry` the batch's other entries in the same queue.
 
-    This applies only to entries that were never delivered from that queue: other entries have
-    delivery counts of their own.
+    Only entries that were never delivered from that queue are merged. An entry that was delivered
+    has delivery counts of its own.
     """
     dead = entry.dead
     if not _is_untouched(entry) or (dead is not None and dead.parts):

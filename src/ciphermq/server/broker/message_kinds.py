@@ -36,9 +36,9 @@ class MessageIndex(Protocol):
 
 
 class MessageKind(msgspec.Struct, frozen=True, kw_only=True):
-    """A kind of message that an extension adds, with the rules for its own consumers.
+    """A kind of message that an extension adds, and the rules for the consumers of that kind.
 
-    These are the consumers that take only this kind of message, and no sealed batches.
+    The rules apply to consumers that take only this kind of message, and no sealed batches.
     """
 
     protocol: str

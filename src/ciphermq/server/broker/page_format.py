@@ -21,7 +21,10 @@ values mean the same as in `StoredBatch`.
 
 
 class PageSummary(NamedTuple):
-    """How a checkpoint describes a run of waiting batches on disk. See `QueuePage` for fields."""
+    """A checkpoint's description of a page, which is a run of waiting batches stored on disk.
+
+    The fields mean the same as in `QueuePage`.
+    """
 
     first: int
     last: int

@@ -1,18 +1,20 @@
-"""Pages: waiting batches that cost disk space instead of memory.
+"""Moves the waiting batches of long queues from memory to the disk, in runs called pages.
 
 A waiting batch takes some 500 bytes of memory, so ten million batches of one message would take 5
 GB. But only the oldest are needed soon. So when a queue is long, a run of its newest batches leaves
-memory as a *page*: their metadata in columns, some 60 bytes each, which the engine stores. Only a
-`QueuePage` stays in memory, with the sums that counting, purging and compaction need. When
-everything before a page has been delivered, the whole page is read back.
+memory as a *page*. The page holds the batches' metadata in columns, some 60 bytes for each batch,
+and the engine stores it on disk. Only a `QueuePage` stays in memory, with the sums that counting,
+purging and compaction need. When everything before a page has been delivered, the whole page is
+read back.
 
 Only *plain* entries go into pages. A plain entry is a whole sealed batch that was never delivered
-and is in only one queue. Only its queue and the table of batches refer to it, and it can be rebuilt
-from the batch alone. All other entries stay in memory.
+and is in only one queue. Nothing refers to such an entry except its queue and the table of batches,
+and the entry can be rebuilt from the batch alone. All other entries stay in memory.
 
-An expiry, or a record during a replay, may take a single batch out of a page: the batch then
-returns to memory, and the page marks its row as gone. A page is never changed on the disk.
-Compaction, which moves the bytes of many batches, reads the page and writes a new one.
+A single batch may be needed early, because it expires or because a replayed journal record refers
+to it: the batch then returns to memory, and the page marks its row as gone. A page is never changed
+on the disk. When compaction moves the batches' bytes within the journal, it reads the page and
+writes a new one.
 """
 
 from __future__ import annotations
@@ -80,7 +82,7 @@ class PageStore(Protocol):
 
 
 class ChangeObserver(Protocol):
-    """Is shown each batch before the batch changes, so that a checkpoint can save its state."""
+    """An object that sees each batch before the batch changes, to save it for a checkpoint."""
 
     def keep(self, batch: StoredBatch) -> None:
         """Save the batch's state for the checkpoint, because the batch is about to change."""
@@ -117,8 +119,8 @@ class Pager:
         self.most = options.page
         """How many batches one page on disk holds at most."""
         self.least_filed = 4 * options.page
-        """During a replay, how many entries a queue must gain before the next attempt to move
-        entries to the disk.
+        """While the journal is replayed, a long queue's entries are moved to the disk from time to
+        time. This is the least number of entries that the queue must gain between two such moves.
         """
         self.most_replayed = self.front + self.least_filed
         """During a replay, a queue first moves entries to the disk when it has this many in memory.
@@ -144,10 +146,10 @@ class Pager:
     # --- from memory --------------------------------------------------------------------------
 
     def page_out(self, queue: Queue, durable: int) -> None:
-        """Move entries from the back of a long queue to pages on disk, while there are enough.
+        """Move entries from the back of a long queue to pages on disk, as long as enough remain.
 
-        Only entries up to the journal record `durable` are moved, because later records are not on
-        the disk yet.
+        `durable` is the number of the last journal record that is on disk. Entries from later
+        records stay in memory.
         """
         ready, most = queue.sealed, self.most
         if not ready.divided:
@@ -173,8 +175,8 @@ class Pager:
         """Move a queue's entries from memory to pages on disk, during a replay of the journal.
 
         `entries` maps queue positions to entries, and the moved ones are removed from it. The
-        oldest entries stay in memory. So do entries that can't go into a page, or that would fill
-        less than half of one.
+        oldest entries stay in memory. So do entries that can't be stored in a page, and runs of
+        entries that are too short to fill half a page.
         """
         if not queue.sealed.pageable:
             return
@@ -305,9 +307,10 @@ class Pager:
     # --- single rows --------------------------------------------------------------------------
 
     def take(self, queue: Queue, pos: int) -> QueueEntry | None:
-        """Take the entry at `pos` out of its page; None if no page of the queue contains it.
+        """Read the entry at queue position `pos` back from its page on disk, and return it.
 
-        The entry's batch is added to `BrokerState.batches`, but the entry is not made ready.
+        Returns None if no page of the queue contains the entry. The entry's batch is added to
+        `BrokerState.batches`, but the entry is not made ready.
         """
         page = _page_at(queue, pos)
         if page is None:
@@ -331,7 +334,7 @@ class Pager:
         return entries
 
     def copies(self, page: QueuePage) -> list[QueueEntry]:
-        """Return temporary queue entries for the batches of a page, which stay on the disk."""
+        """Return temporary queue entries for a page's batches, while leaving the page on disk."""
         entries = []
         for at, row in enumerate(self._rows(page)):
             seq, batch_id, packed, count, expires_ms, sender, key = row
@@ -438,12 +441,18 @@ class Pager:
         return found, some
 
     def open(self, page: QueuePage) -> list[QueueEntry]:
-        """Bring a page's batches into memory until `close`, without changing the queue's order."""
+        """Read a page's batches from disk, and keep them in memory until `close` is called.
+
+        The page keeps its place in the queue, so the queue's order doesn't change.
+        """
         page.entries = self.read(page)
         return page.entries
 
     def close(self, page: QueuePage) -> None:
-        """Write a page to disk again after `open`, unless it was consumed or removed meanwhile."""
+        """Write the batches that `open` has read into memory back to the disk, as a new page.
+
+        Does nothing if the page was consumed or removed in the meantime.
+        """
         entries, queue = page.entries, page.queue
         if entries is None:
             return
@@ -505,7 +514,7 @@ def _page_at(queue: Queue, pos: int) -> QueuePage | None:
 
 
 def _put_back(entries: list[QueueEntry]) -> None:
-    """Return entries to the ready queue if they stay in memory while the others move to disk."""
+    """Return to their ready queue the entries that were left out of a new page on disk."""
     for entry in entries:
         if entry.ready:
             entry.queue.sealed.put_back(entry)
@@ -580,7 +589,7 @@ def _expiry(ttl_ms: int, packed: int, own_ms: int) -> int:
 
 
 def row_of(batch: StoredBatch) -> PageRow:
-    """Return the tuple that stands for a batch in a page on disk."""
+    """Return a batch's metadata as a row for a page, which stores waiting batches on disk."""
     return (
         batch.seq,
         batch.id,

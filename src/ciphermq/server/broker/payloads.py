@@ -26,8 +26,8 @@ from ciphermq.server.broker.queues import Queue, StoredBatch
 from ciphermq.server.broker.times import Times
 
 _OVERHEAD_FRACTION: int = 16
-"""The limit on a payload's sealed size is its plain size plus this fraction (a sixteenth). The
-margin is for what sealing adds: each chunk carries a key for each receiver.
+"""Sealing makes a large payload bigger, because each chunk carries a key for each receiver. So the
+sealed chunks may exceed the limit on a payload's size by this fraction (a sixteenth).
 """
 
 
@@ -137,15 +137,21 @@ class Payloads:
         """Payloads that are still being uploaded. The one that has been idle longest comes first.
         """
         self._ended: dict[tuple[str, int], _Payload] = {}
-        """Payloads that can be deleted, because no queue holds the message that stands for them."""
+        """Payloads that can be deleted, because no queue holds their manifest any more. A manifest
+        is the small message that consumers receive in place of a large payload.
+        """
         self._held: Counter[tuple[str, int]] = Counter()
         """How often `hold` was called for each payload. Such a payload is kept even if no queue
         here has a message that stands for it.
         """
         self._leaving: list[list[StoredBatch]] = []
-        """The chunks of deleted queues, which still have to be removed."""
+        """Chunks of large payloads that still have to be removed, with one list for each payload.
+
+        Each payload stores its chunks in a queue of its own. After that queue is deleted, the
+        chunks are removed a few at a time.
+        """
         self.left: Sequence[object] = self._leaving
-        """A read-only view of the chunks that still have to be removed, see `leaving`."""
+        """A read-only view of `_leaving`. It is empty unless a deleted payload still has chunks."""
         self.abandoned = 0
         """How many payloads were deleted since the broker's start because their senders didn't
         finish them.
@@ -163,7 +169,10 @@ class Payloads:
         ]
 
     def has_manifest(self, queue: str) -> bool:
-        """Whether any queue holds the message that stands for the payload in `queue`."""
+        """Whether the manifest of the payload whose chunks are in `queue` is still in any queue.
+
+        A manifest is the small message that consumers receive in place of a large payload.
+        """
         name = naming.parse_queue(queue)
         payload = None if name is None else self._found.get(name)
         return payload is not None and bool(payload.messages)
@@ -193,14 +202,14 @@ class Payloads:
             return False
         self._open.pop(payload.name, None)
         self._ended.pop(payload.name, None)
-        # During a replay of the journal, `payload.chunks` is empty, because `recovered` fills it
-        # only afterwards. There is then nothing to remove later.
+        # Schedule the payload's chunks for removal. While the journal is being replayed, there are
+        # none to schedule, because `recovered` fills `payload.chunks` only after the replay.
         if payload.chunks:
             self._leaving.append(payload.chunks)
         return bool(payload.chunks)
 
     def leaving(self, most: int) -> list[StoredBatch]:
-        """Return up to `most` chunks of deleted queues, to be removed now."""
+        """Return up to `most` chunks of deleted large payloads, for the caller to remove now."""
         if not self._leaving:
             return []
         chunks = self._leaving[-1]
@@ -286,7 +295,11 @@ class Payloads:
             self._ended[payload.name] = payload
 
     def hold(self, queue: str) -> None:
-        """Keep a payload, because another engine still has a message that stands for it."""
+        """Keep the large payload whose chunks are in `queue`, during a move between engines.
+
+        The payload's manifest (the small message that represents it) is still in the other engine.
+        Without this call, the payload could be deleted because no queue here has its manifest.
+        """
         if (name := naming.parse_queue(queue)) is not None:
             self._held[name] += 1
 
@@ -324,15 +337,21 @@ class Payloads:
     # --- the end ------------------------------------------------------------------------------
 
     def ended(self) -> list[tuple[str, int]]:
-        """Return the large payloads that can be deleted, because no queue holds their message."""
+        """Return the large payloads that can be deleted, because no queue holds their manifest.
+
+        A manifest is the small message that consumers receive in place of the payload.
+        """
         return list(self._ended)
 
     def end(self, names: Iterable[tuple[str, int]]) -> None:
-        """Restore the list that `ended` returned when a checkpoint was made."""
+        """Mark these large payloads as deletable again, when a checkpoint is restored.
+
+        `names` is the list that `ended` returned when the checkpoint was made.
+        """
         self._ended.update((name, self._found[name]) for name in names if name in self._found)
 
     def recovered(self, batches: Iterable[StoredBatch]) -> None:
-        """After a replay of the journal, find the chunks and messages of each large payload."""
+        """After a replay of the journal, find the chunks and manifests of each large payload."""
         if not self._found:
             return
         for payload in self._found.values():
@@ -367,10 +386,11 @@ class Payloads:
         return oldest.touched_ms + self._idle_ms - times.of_retention(0)
 
     def due(self, now: int, most: int, times: Times) -> tuple[list[Queue], list[UnfinishedPayload]]:
-        """Return the chunk queues to delete now, and which of their payloads were unfinished.
+        """Return the chunk queues of the large payloads to delete now, and the unfinished payloads.
 
-        The result has up to `most` payloads whose message is in no queue any more, and up to `most`
-        whose upload was idle for too long.
+        A payload is deleted when no queue holds its manifest (the message that represents it) any
+        more, or when its upload has been idle for too long. The result has up to `most` payloads of
+        each kind. The second list describes the payloads of the second kind.
         """
         now = times.of_retention(now)
         for payload in self._new:

@@ -30,8 +30,10 @@ from ciphermq.server.broker.ready import ReadyQueue
 from ciphermq.server.broker.rotation import ConsumerRotation
 
 UNTIL_DUE: Final = -1
-"""`Queue.parked` files held-back messages under the monotonic time when they become ready. This
-special key is for messages that wait for their entry's `due_ms` instead, which is a time of day.
+"""The key in `Queue.parked` for delayed messages, which wait until their entry's `due_ms`.
+
+Other held-back messages are stored there under the monotonic time when they become ready. `due_ms`
+can't serve as such a key, because it is a time of day.
 """
 
 
@@ -66,9 +68,11 @@ class Queue:
         """
         self._dead_entries: dict[int, list[QueueEntry]] = {}
         """An index of the entries that are dead letters, so that one can be found by its id without
-        a scan. A message's id is its batch's id plus its number in the batch, so the key is the id
-        without those low bits. Look-ups must be quick, because a client that searches the dead
-        letters for one of its Outbox's messages fetches each of them.
+        a scan.
+
+        A message's id is its batch's id, with the message's number in the lowest bits. The key here
+        is the id without those bits. Look-ups must be quick, because a client may fetch every dead
+        letter in turn while it searches for a message that its Outbox has sent.
         """
         self._payload_bytes: dict[int, int] = {}
         """The size of each large payload, by the queue position of the message that stands for it.
@@ -78,12 +82,12 @@ class Queue:
         must never decrease, so a message counts as received only once it is durable.
         """
         self.switches = 0
-        """How often a delivery went to another consumer than the previous one, see
+        """How often a delivery went to a different consumer than the delivery before it. See
         `QueueInfo.switches`.
         """
         self.consumed_ms = 0
-        """The time at which the broker started, if messages were consumed from this queue in an
-        earlier run of the broker. Otherwise 0.
+        """If the queue was already consumed from before the broker's last start, the time of that
+        start. Otherwise 0.
         """
         self.last_consumer = 0
         """The number of the consumer that got the last delivery, or 0 if there is none."""
@@ -105,8 +109,9 @@ class Queue:
         self.delayed = 0
         """How many of the held-back messages were sent with a delay and are not due yet."""
         self.sealed: ReadyQueue[QueueEntry, QueuePage] = ReadyQueue()
-        """The sealed batches that are ready for delivery. Messages of an extension's kind are kept
-        separately, and can't move to the disk when the queue is long.
+        """The sealed batches that are ready for delivery. The other kind of message, which an
+        extension adds, has a separate ready queue. Only sealed batches can move to the disk when
+        the queue is long.
         """
         self._foreign: ReadyQueue[QueueEntry, QueuePage] = ReadyQueue()
 
@@ -184,7 +189,7 @@ class Queue:
         self.count_in(entry)
 
     def count_in(self, entry: QueueEntry) -> None:
-        """Count a new entry, without making it ready."""
+        """Add a new entry to the queue's counts of messages and bytes, without making it ready."""
         messages = entry.live.bit_count()
         self.messages += messages
         if entry.batch.foreign:
@@ -215,14 +220,18 @@ class Queue:
         self.bytes += sign * page.size
 
     def count_payload(self, entry: QueueEntry, size: int) -> None:
-        """Add a large payload to the queue's size, until the `entry` that stands for it is gone."""
+        """Add the `size` of a large payload to the queue's size, for as long as `entry` is here.
+
+        `entry` holds the payload's manifest, the small message that represents the payload.
+        """
         self._payload_bytes[entry.pos] = size
         self.bytes += size
 
     def remove(self, entry: QueueEntry, bits: Bitmap) -> bool:
-        """Remove messages from the entry; return whether it is empty now.
+        """Remove the messages `bits` from the entry; return whether the entry is empty now.
 
-        None of them may be unacked: their deliveries must have been taken back before.
+        None of the messages may be unacked. The caller must first remove them from their
+        deliveries.
         """
         entry.live &= ~bits
         entry.held &= ~bits
@@ -288,8 +297,8 @@ class Queue:
     def unpark(self, entry: QueueEntry, bits: Bitmap) -> list[int]:
         """Stop holding back the messages `bits`. Any that are not held back are ignored.
 
-        Returns the times (`until_ms` of `park`) for which the entry now has no held-back message
-        left, so that the caller can cancel their timers.
+        `park` holds each message back until some time, `until_ms`. This method returns those times
+        that no message of the entry waits for any more, so that the caller can cancel their timers.
         """
         parked = self.parked.get(entry, {})
         over = []
@@ -357,7 +366,7 @@ class Queue:
         return found
 
     def oldest_in_memory(self, most: int, pos: int = 0) -> list[QueueEntry]:
-        """Return the first `most` entries from `pos` on that are in memory."""
+        """Return the first `most` in-memory entries, starting at the queue position `pos`."""
         found: dict[QueueEntry, None] = {}
         for entry in heapq.merge(
             self.sealed.fresh_from(pos), self._foreign.fresh_from(pos), key=lambda entry: entry.pos
@@ -395,10 +404,10 @@ class Queue:
 
 
 class QueuePage:
-    """Waiting batches of a queue that are on the disk, see `ciphermq.server.broker.pages`.
+    """A run of a queue's waiting batches that is stored on disk. See the module `pages`.
 
-    All of the batches are *plain*: sealed, whole, never delivered, and in no other queue. So each
-    entry's `pos` equals its batch's sequence number.
+    A page holds only sealed batches that are complete, were never delivered, and are in no other
+    queue. So a batch's position in the queue (`pos`) equals its sequence number.
     """
 
     __slots__ = (
@@ -439,8 +448,8 @@ class QueuePage:
         self.expires_ms = 0
         """When the next of the page's batches expires, or 0 if none does."""
         self.places: dict[int, tuple[int, int]] = {}
-        """How many of the page's batches, and how many of their bytes, each journal segment
-        contains.
+        """Where the page's batches are stored. Maps a journal segment's number to how many of the
+        batches that segment contains, and their total size in bytes.
         """
         self.ref: PageRef = (0, 0, 0, 0)
         self.rows: list[PageRow] | None = None
@@ -493,18 +502,18 @@ class Unacked(msgspec.Struct, eq=False, weakref=False):
         return self.tag <= consumer.stalled_tag or next(iter(consumer.held)) != self.tag
 
 
-# There may be millions of batches and entries, so both classes are compact. They have no header for
-# the garbage collector, which also keeps the collector's passes short. Numbers are packed together,
-# and what only some entries need is in a separate `DeliveryHistory`. A single waiting message takes
-# some 300 bytes here, without its payload.
+# There may be millions of `StoredBatch` and `QueueEntry` objects, so both classes are compact. The
+# garbage collector doesn't track them, which saves memory and keeps its passes short. Several
+# numbers are packed into one integer, and fields that only some entries need are in a separate
+# `DeliveryHistory`. A single waiting message takes some 300 bytes here, without its payload.
 #
 # Without the collector, a reference cycle would never be freed. Batch and entry refer to each
 # other, so `StoredBatch.remove_entry` breaks the cycle as soon as an entry is empty.
 
 
 FULL: Final = tuple(bitmap.full(count) for count in range(limits.MAX_BATCH_MESSAGES + 1))
-"""For each number of messages, the bitmap with all of their bits set. The bitmaps are computed
-once, so that all entries share these integers.
+"""`FULL[n]` is the bitmap that selects all messages of a batch of `n` messages. The bitmaps are
+computed once, so that all entries share these integers.
 """
 
 VERSION_SHIFT: Final = 76
@@ -582,14 +591,14 @@ class StoredBatch(msgspec.Struct, gc=False, eq=False, weakref=False):
         return self.entries is None
 
     def all_entries(self) -> Iterable[QueueEntry]:
-        """Return the entries that hold messages of this batch, as a copy."""
+        """Return a new list or tuple of the queue entries that hold messages of this batch."""
         if self.entries is None:
             return ()
         return list(self.entries) if isinstance(self.entries, list) else (self.entries,)
 
 
 class QueueEntry(msgspec.Struct, gc=False, eq=False, weakref=False):
-    """Some messages of a batch in one queue."""
+    """The messages of one batch that were put into one queue together: all or just some."""
 
     batch: StoredBatch
     queue: Queue
@@ -793,7 +802,7 @@ class Consumer:
         self.heard_ms = 0
         """When the consumer last settled anything or asked for more time."""
         self.settled_tag = 0
-        """The tag of the latest delivery of which the consumer has settled any message."""
+        """The tag of the newest delivery in which the consumer has settled at least one message."""
         self.stalled_tag = 0
         """Set when one of this consumer's deliveries times out, to the highest delivery tag issued
         so far. The broker then assumes that the consumer is stuck. Reset to 0 when the consumer

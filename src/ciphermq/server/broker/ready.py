@@ -5,17 +5,17 @@ Requeued entries go into a separate heap, which is also ordered by `pos`. The ne
 is the first of the deque or the first of the heap, whichever has the lower `pos`. So a requeued
 batch keeps its old place, and no entry has to move.
 
-An entry that stops being ready without a delivery (because it expires or is undone) is *stale*: it
-stays where it is, and is skipped later. When half of the entries are stale, all stale ones are
-removed.
+An entry that stops being ready without a delivery (because it expires, or because a full disk has
+refused its publish) is *stale*: it stays where it is, and is skipped later. When half of the
+entries are stale, all stale ones are removed.
 
 A long queue is divided: new entries go to a second deque, and from there into pages::
 
     head ── fresh ──┬── pages ──┬── newest ── end
                     │ (on disk) │
 
-`head` reads the first page when everything before it is gone. When no page is left, both deques
-are one again.
+`head` reads the first page when everything before it is gone. When no page is left, the queue goes
+back to a single deque.
 """
 
 from __future__ import annotations
@@ -72,8 +72,8 @@ class ReadyQueue(Generic[E, P]):
         self._ties = count()
         self._stale_entries = 0
         self.pages: list[P] = []
-        """The runs of waiting batches that are on disk, in order. Use `add_page` and `remove_page`
-        to change the list.
+        """The queue's pages, in order. A page is a run of waiting batches that has moved to the
+        disk. Use `add_page` and `remove_page` to change the list.
         """
         self.newest = self._fresh
         """The deque to which new entries are appended. In a short queue, this is the only deque. In
@@ -86,8 +86,8 @@ class ReadyQueue(Generic[E, P]):
         self.read: Callable[[P], list[E]] = _no_pages
         """The function that reads a page's entries into memory and frees the stored page."""
         self._edge = 0
-        """While the queue is divided into two deques, the lowest queue position that an entry of
-        the second deque (`newest`) can have.
+        """A long queue appends its new entries to a second deque, `newest`. This is the lowest
+        queue position that an entry in that deque can have.
         """
         self._behind: int | None = None
         """The queue position at which the entries outside the first deque begin. These entries are
@@ -203,13 +203,13 @@ class ReadyQueue(Generic[E, P]):
         return self.newest is not self._fresh
 
     def divide(self) -> None:
-        """Start a second deque for new entries, from which they can move to the disk."""
+        """Start a second deque, `newest`, for new entries, which can then move to pages on disk."""
         self._edge = self._fresh[-1].pos + 1 if self._fresh else 0
         self.newest = deque()
         self._update_boundary()
 
     def keep(self, entries: list[E]) -> None:
-        """Keep `entries` in memory. They were taken from `newest`, but can't move to the disk."""
+        """Put back entries that the caller took from `newest`, but could not move to the disk."""
         if not self.pages:
             self._fresh.extend(entries)
             self._edge = entries[-1].pos + 1
@@ -252,9 +252,10 @@ class ReadyQueue(Generic[E, P]):
             entries = self.read(page) if page.entries is None else page.entries
             page.entries = None
             self.remove_page(page)
-            # Some entries could not go into the page and stayed in memory, so their positions may
-            # lie between those of the page's entries. Move them to the heap of requeued entries,
-            # which `head` merges in by position.
+            # When this page was written, some entries could not go into it and stayed in `_fresh`.
+            # Their positions may lie between those of the entries that were just read back. So move
+            # those leftover entries to the heap of requeued entries, which `head` merges in by
+            # position.
             while self._fresh and self._fresh[0].pos < page.last:
                 self.put_back(self._fresh.popleft())
             self._fresh.extendleft(reversed(entries))

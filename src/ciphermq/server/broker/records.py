@@ -22,8 +22,8 @@ from ciphermq._common import limits
 from ciphermq.protocol.topology import Binding, DeadInfo, ExchangeSpec, QueueSpec
 from ciphermq.server.broker.packing import TIME
 
-# The broker packs these numbers into fields of limited size, in memory and on disk. So decoding a
-# record checks that each number is within its field's range.
+# The broker packs numbers of the following types into fields of limited size, in memory and on
+# disk. So decoding a record checks that each number is within its field's range.
 _Natural = Annotated[int, msgspec.Meta(ge=0)]
 _Count = Annotated[int, msgspec.Meta(ge=1, le=limits.MAX_BATCH_MESSAGES)]
 _PublishedMs = Annotated[int, msgspec.Meta(ge=0, le=TIME)]
@@ -173,7 +173,7 @@ class MergeRecord(msgspec.Struct, frozen=True, array_like=True):
 
 
 class PurgeRecord(msgspec.Struct, frozen=True, array_like=True):
-    """A record that all messages of a queue were removed except `kept`, which were unacked."""
+    """A record that a queue was purged. Only the unacked messages, listed in `kept`, remain."""
 
     queue: int
     kept: list[tuple[int, bytes]]
@@ -192,7 +192,7 @@ class CopiedEntry(msgspec.Struct, frozen=True, array_like=True):
 
 
 class DelayedEntry(CopiedEntry, frozen=True, array_like=True):
-    """The state of an entry that was not due yet when it was copied."""
+    """The state of a delayed entry, for a `CopyRecord` that is written before the entry is due."""
 
     due_ms: int = 0
     """When the entry is due. This is 0 if a plain `CopiedEntry` was decoded."""

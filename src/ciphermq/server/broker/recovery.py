@@ -1,13 +1,14 @@
-"""Rebuilds the broker's state from journal records, and makes copies for compaction.
+"""Rebuilds the broker's state from journal records, and builds compaction's COPY records.
 
 A replay goes through the records in the order of the log, and repeats the step that the broker took
 when it wrote each one. A record may refer to something that is gone: a queue that was deleted
 later, or a batch whose own record was in a dropped segment. Such a record has no effect. If the
-batch still matters, a later *copy* holds its whole state, which replaces everything known of it.
+batch is still in a queue, a later COPY record holds its whole state, and replaces everything that
+the replay knows of the batch.
 
-This is why the oldest segment can be dropped. Its batches and deduplication entries are copied
-first, by `copy_of` and `Dedup.record`. Its queues, exchanges and bindings are in the snapshot that
-begins the next segment.
+COPY records are what allows compaction to delete the oldest segment. That segment's batches and
+deduplication entries are copied first, by `copy_of` and `Dedup.record`. Its queues, exchanges and
+bindings are in the snapshot that begins the next segment.
 """
 
 from __future__ import annotations
@@ -307,9 +308,10 @@ class Recovery:
     def _find_in_page(self, pager: Pager, queue: Queue, pos: int) -> QueueEntry | None:
         """Bring an entry back into memory from a page on disk.
 
-        If the queue has few entries in memory, the whole page is brought back. The records of many
-        queues alternate in the journal, so pages don't stay cached for long. If only single entries
-        were taken, each record could cause its page to be read again.
+        If the queue has few entries in memory, the whole page is brought back. Taking single
+        entries would be slow: the records of many queues alternate in the journal, so a page
+        doesn't stay cached for long, and each replayed record could cause its page to be read
+        again.
         """
         entries = self._entries.setdefault(queue.id, {})
         if len(entries) < pager.front:

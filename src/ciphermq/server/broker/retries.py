@@ -12,8 +12,8 @@ connection lost            as a crash     at once                      ATTEMPT, 
 consumer stopped           no             at once, marked redelivered  none
 =========================  =============  ===========================  =====================
 
-A consumer crash is not a delivery attempt. The crash is no longer counted once the same receiver
-reconnects, because then the network was at fault. After several crashes a message is a
+A consumer crash is not a delivery attempt. If the same receiver reconnects, the broker undoes the
+count, because the network was at fault and not the message. After several crashes a message is a
 poison-message candidate, see `ciphermq.server.broker.assignment`. A candidate that crashes
 consumers although it is delivered alone is dead-lettered after `max_tries` further crashes.
 
@@ -45,7 +45,8 @@ Beyond this limit, the oldest disconnections are forgotten, and stay counted as 
 
 CRASHES_BEFORE_PAUSE: Final = 6  # limit
 """Once a message was unacked during this many consumer crashes, its redelivery is delayed, so that
-later messages can overtake it. A harmless message is rarely involved in so many crashes by chance.
+later messages can overtake it. The limit is high enough that a harmless message rarely reaches it
+by chance.
 """
 
 CANDIDATE_PAUSE: Final = 1.0  # limit
@@ -145,8 +146,9 @@ class Retries:
     def timed_out(self, held: Unacked, now: int, *, waited: bool = False) -> None:
         """Take back a delivery that was not settled within the queue's ack timeout.
 
-        `waited` says that the consumer may not have started on the delivery, even if it has settled
-        later ones. The timeout then doesn't count against the messages.
+        Pass `waited=True` if the consumer may not have started on this delivery, even though it may
+        have settled later deliveries. The timeout then counts as neither a failed attempt nor a
+        crash.
         """
         self._state.deliveries.note_timed_out(held, held.bits)
         if waited or not self._state.deliveries.blame_timeout(held):
@@ -187,9 +189,10 @@ class Retries:
     def _count_attempt(
         self, held: Unacked, bits: Bitmap, detail: str, now: int, *, timed_out: bool = False
     ) -> list[tuple[Bitmap, float]]:
-        """Count a failed attempt, and dead-letter the messages that have none left.
+        """Count a failed delivery attempt for the messages `bits`.
 
-        Returns the other messages in groups, each with its back-off in seconds.
+        Messages that have used up their attempts are dead-lettered. The others are returned in
+        groups, each group with its back-off in seconds.
         """
         entry = held.entry
         queue = entry.queue

@@ -3,8 +3,8 @@
 A consumer that has no credit or whose connection is full leaves the rotation until it can take
 more, so a thousand idle consumers don't slow down a busy one.
 
-Consumers that take only *foreign* messages (an extension's kind) have a rotation of their own, so
-that the search for a consumer of a sealed batch need not skip them.
+Consumers that take only *foreign* messages (an extension's kind) have a separate rotation. That way
+they need not be skipped each time that a sealed batch is delivered.
 """
 
 from __future__ import annotations
@@ -85,10 +85,10 @@ class ConsumerRotation(Generic[C]):
     def next(self, *, foreign: bool, eligible: Callable[[C], bool] | None = None) -> C | None:
         """Return the next consumer that can take a message; None if there is none now.
 
-        `foreign` says that the message is of an extension's kind, and not a sealed batch. Every
-        consumer can take such a message, so the ordinary consumers (`round`) alternate with those
-        that take only this kind (`foreign_round`). `eligible` says whether a consumer may have the
-        message at all.
+        `foreign` says that the message is not a sealed batch, but a kind of message that an
+        extension adds. Every consumer can take such a message, so the ordinary consumers (`round`)
+        alternate with those that take only this kind (`foreign_round`). `eligible` says whether a
+        consumer may have the message at all.
         """
         if not foreign:
             return _next(self.round, eligible)

@@ -113,8 +113,8 @@ class BrokerState:
         that put it in its queue is on disk.
         """
         self.recovered = 0
-        """The number of the last replayed journal record. Messages up to that record may have been
-        delivered before the broker's start.
+        """The number of the last journal record that was replayed at the broker's start. Messages
+        from that record or earlier ones may already have been delivered before the start.
         """
         self.bindings = 0
         self.busy: dict[Queue, None] = {}

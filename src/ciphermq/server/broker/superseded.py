@@ -1,9 +1,10 @@
-"""Counts a consumer's crash if its successor connects before the old connection is seen to end.
+"""Counts a consumer's crash even if a new consumer replaces it before the crash is noticed.
 
-A process that dies with its machine or its container leaves a half-open connection. If its
-successor has the same consumer name, the successor takes over the unacked messages long before a
-heartbeat fails, so the connection has nothing unacked when it is lost. Without this count, a poison
-message would crash such consumers for ever.
+The broker normally counts a crash for the messages that are unacked when a connection is lost. But
+a process that dies with its machine or its container leaves a half-open connection. A new process
+with the same consumer name takes over the unacked messages long before a heartbeat fails. So by the
+time the old connection is found to be lost, it has nothing unacked. This module remembers those
+messages until then. Otherwise a poison message would crash such consumers for ever.
 
 A consumer that is replaced during a deployment closes its connection properly, so no crash is
 counted.
@@ -31,10 +32,11 @@ class _TakenOver(NamedTuple):
 
 
 def _merged(earlier: list[_TakenOver], new: list[_TakenOver]) -> list[_TakenOver]:
-    """Merge two lists of a connection's deliveries that were taken over by new consumers.
+    """Merge two lists of the unacked deliveries that one connection has lost to new consumers.
 
-    Settled messages and duplicates are left out. A connection may last for months, so the list must
-    not keep growing, and losing the connection must count as only one crash for each message.
+    Settled messages are left out, because a connection may last for months and the list must not
+    keep growing. Duplicates are left out, so that losing the connection counts as only one crash
+    for each message.
     """
     again: dict[int, Bitmap] = {}
     for entry, bits, _ in new:
@@ -47,7 +49,7 @@ def _merged(earlier: list[_TakenOver], new: list[_TakenOver]) -> list[_TakenOver
 
 
 class SupersededConsumers:
-    """Remembers what replaced consumers had unacked, until their connections end."""
+    """Remembers the unacked deliveries of each replaced consumer until its connection ends."""
 
     def __init__(self, state: BrokerState, dead_letters: DeadLetters) -> None:
         self._state = state
@@ -89,10 +91,10 @@ class SupersededConsumers:
         for entry, bits, was_isolated in taken_over if lost else ():
             for before, those in bitmap.by_level(entry.crashes, bits & entry.live).items():
                 # Many consumers can crash before the broker notices the first lost connection, so
-                # one message can have many crashes counted at once. Count them only until the
-                # message is a suspected poison message. After that, count a crash only if the
-                # message was delivered alone. Otherwise harmless messages would come close to being
-                # dead-lettered.
+                # one message can have many crashes counted at once. So stop counting once the
+                # message has enough crashes to be suspected as a poison message, unless it was
+                # delivered alone. Otherwise harmless messages would come close to the number of
+                # crashes at which they are dead-lettered.
                 if was_isolated or before <= CRASHES_BEFORE_ISOLATION:
                     if self._state.observer is not None:
                         self._state.observer.keep(entry.batch)

@@ -33,9 +33,10 @@ class Times(NamedTuple):
     def of_publish(self, now: int, created_ms: int) -> int:
         """Return the publish time for a batch that its sender sealed at `created_ms`.
 
-        A queue's time to live counts from the publish time. After a clock jump that no client has
-        confirmed, either the time before the jump or the time after it is right, and the sender's
-        clock tells which.
+        A queue's time to live counts from the publish time. If the broker's clock has jumped, and
+        no client's clock has confirmed the new time yet, the broker doesn't know whether the old or
+        the new time is right. So it uses `created_ms`, limited to the range between those two
+        times.
         """
         latest_ms = now + max(self.day_offset, self.agreed_offset)
         return max(now + self.trusted_offset, min(created_ms, latest_ms))

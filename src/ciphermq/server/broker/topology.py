@@ -1,9 +1,11 @@
 """Declares, updates, binds and deletes queues and exchanges.
 
 Declaring an existing queue or exchange succeeds if everything but the owner is the same; otherwise
-the error names the differences. The broker itself creates the queues named ``dead.<queue>``, with
-the first dead letter of ``<queue>``. Clients may declare them too, to wait for dead letters, but
-only with the settings that the broker would use, and the queue gets its source's owner.
+the error names the differences.
+
+The broker itself creates the queue ``dead.<queue>`` when ``<queue>`` has its first dead letter. A
+client may declare that dead-letter queue earlier, to wait for dead letters, but only with the
+settings that the broker would use. Either way, it belongs to the owner of ``<queue>``.
 """
 
 from __future__ import annotations

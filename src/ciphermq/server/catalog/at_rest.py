@@ -141,7 +141,7 @@ class AtRestKey:
     def find(self, client: str, version: int, sealed: bytes) -> bytes | None:
         """Decrypt a record as `open` does, but return None if that fails.
 
-        A caller that has a new record can then replace the unreadable one.
+        This is for callers that are storing a new record, and may overwrite an unreadable one.
         """
         try:
             return self.open(client, version, sealed)

@@ -23,7 +23,7 @@ class CachedKey(NamedTuple):
     version: int
     record: bytes
     checked: float
-    """When the database last confirmed that it has no newer record."""
+    """When the database last confirmed that this is the newest version of the record."""
 
 
 class CachedKeys:

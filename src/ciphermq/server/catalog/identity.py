@@ -1,10 +1,10 @@
 """Reads a catalog's unique name, without creating or changing the catalog.
 
-Since its first start, each catalog has contained a random value, the *check value*, with which it
-recognises the key that encrypts it (the at-rest key). The catalog's name is derived from that
+At its first start, each catalog stores a random *check value*, with which it can later test whether
+it was given the right encryption key (the at-rest key). The catalog's name is derived from that
 value, so dumps and backups of any age have the same name. If the at-rest key is derived from
-``encryption.aes_key`` and that setting changes, the check value changes too. The original is then
-kept as ``first_check``, so that the name stays the same.
+``encryption.aes_key`` and that setting changes, the check value changes too. The original check
+value is then kept as ``first_check``, so that the name stays the same.
 """
 
 from __future__ import annotations

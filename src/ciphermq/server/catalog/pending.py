@@ -123,10 +123,11 @@ class PendingMetadata:
         return row
 
     def restore_message_row(self, internal_id: bytes, taken: R) -> R:
-        """Return a 1.x message's row from `take` to the buffer; return the row now buffered.
+        """Put a row that `take` has removed back into the buffer; return the row now buffered.
 
-        If the buffer has a newer row for the same message, that row is returned, and the caller
-        must merge `taken` into it. The caller must hold `lock`.
+        The row describes a message of a CipherMQ 1.x client. If the buffer has a newer row for the
+        same message, that row is returned, and the caller must merge `taken` into it. The caller
+        must hold `lock`.
         """
         self._in_flight -= 1
         row: R = self._messages.setdefault(internal_id, taken)

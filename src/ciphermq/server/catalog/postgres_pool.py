@@ -58,8 +58,9 @@ _SESSION: Final = {
     "enable_seqscan": "off",
     "enable_hashjoin": "off",
     "enable_mergejoin": "off",
-    # The settings above add a huge estimated cost to any unavoidable scan, which would make
-    # PostgreSQL JIT-compile the statement each time.
+    # PostgreSQL implements the settings above by adding a huge estimated cost to the plans that
+    # they turn off. If a statement can't avoid such a plan, that cost would make PostgreSQL
+    # JIT-compile the statement each time.
     "jit": "off",
     # Set this regardless of the database's default, because a confirmed write must survive a crash.
     "synchronous_commit": "on",

@@ -1,16 +1,16 @@
 """The PostgreSQL catalog's tables and statements.
 
-Two tables, ``message_metadata`` and ``public_keys``, have the format of 1.x. So operators can go
-back to 1.x, and other programs that read these tables go on working. The other tables,
-``ciphermq_…``, belong to this catalog and have versions. Each step migrates from the version before
-it, and an older program refuses a newer catalog.
+Two tables, ``message_metadata`` and ``public_keys``, have the format that the earlier product,
+CipherMQ 1.x, uses. So operators can go back to 1.x, and other programs that read these tables go on
+working. The other tables, ``ciphermq_…``, belong to this catalog and have versions. Each step
+migrates from the version before it, and an older program refuses a newer catalog.
 
 The engine's events identify a message of CipherMQ 1.x by an internal id, a UUID that is made from a
 hash of the message's own id (`ciphermq.protocol.v1_format.internal_id`). But 1.x's table has no
 column for the internal id. So an expression index finds the row: the expression computes the same
-hash. The UUID's version and variant overwrite some bytes of the hash, so only the others are
-compared: the last seven (in the index) and the first six. This requires a database that stores text
-as UTF-8 (or as SQL_ASCII).
+hash. In the UUID, some bytes of the hash are overwritten with the UUID's version and variant. So
+only the unchanged bytes are compared: the last seven (in the index) and the first six. This
+requires a database that stores text as UTF-8 (or as SQL_ASCII).
 
 All statements take one array for each column, so that a thousand rows need one statement.
 """
@@ -35,7 +35,7 @@ V1_TABLES: Final = {
     ),
     "public_keys": ("client_id", "public_key_ciphertext", "nonce", "tag"),
 }
-"""The tables of 1.x and their columns, all of type text."""
+"""The tables that the earlier product, CipherMQ 1.x, creates, and their columns (all text)."""
 
 # The hash needs the text's bytes. convert_to() would return them, but can't be used in an index,
 # because it is not immutable. decode() returns the same bytes if the text's backslashes are doubled

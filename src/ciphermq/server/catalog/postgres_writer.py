@@ -174,9 +174,9 @@ class MetadataWriter:
         """Write the buffered rows in groups, and stop after the group that empties the buffer.
 
         Rows that arrive while that last group is written wait for the next flush. Under steady
-        traffic some rows arrive during every commit, so the flush would otherwise never end. That
-        would hold up traces, pruning, and the deletion of the files in which the extension for 1.x
-        keeps its buffered rows.
+        traffic some rows arrive during every commit, so the flush would otherwise never end.
+        Several things wait for a flush to end: traces, the pruning of old rows, and the deletion of
+        the spool files for messages of CipherMQ 1.x clients.
         """
         emptied = False
         while self._unwritten or not emptied:
@@ -213,7 +213,10 @@ class MetadataWriter:
         self._attempted = False
 
     def _isolate_bad_row(self, group: PendingRows, error: Exception) -> None:
-        """Halve a group of rows in which one was rejected, so that the others can be written."""
+        """Split a group in half after the database has rejected one of its rows, to find that row.
+
+        Both halves are written again. Once the group is a single row, that row is dropped.
+        """
         if group.rows > 1:
             self._unwritten.extendleft(reversed(_halves(group)))
             return

@@ -1,8 +1,8 @@
 """The SQLite catalog's tables, by version, and its statements.
 
 The version is SQLite's ``user_version``. Each step migrates from the version before it. An older
-program refuses a newer catalog. The tables of 1.x are part of the schema, with or without the
-extension that uses them.
+program refuses a newer catalog. The schema includes tables for the clients of the earlier product,
+CipherMQ 1.x. These tables exist even if the extension that serves such clients is not installed.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from typing import Final
 from ciphermq.errors import CatalogError
 
 _STEPS: Final = (
-    # 1: key records, metadata
+    # Version 1: key records, and the metadata of batches.
     """
     CREATE TABLE settings (name TEXT PRIMARY KEY, value BLOB NOT NULL) WITHOUT ROWID;
     CREATE TABLE keys (
@@ -44,7 +44,7 @@ _STEPS: Final = (
     );
     CREATE INDEX batches_by_age ON batches (noted_ms);
     """,
-    # 2: keys and messages of 1.x
+    # Version 2: the keys and messages of CipherMQ 1.x clients.
     """
     CREATE TABLE onex_keys (
         client TEXT PRIMARY KEY,

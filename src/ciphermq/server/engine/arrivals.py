@@ -52,7 +52,7 @@ class Arrivals:
         self._held: dict[_HeldPublish, None] = {}
         self._refused: dict[str, asyncio.TimerHandle] = {}
         self._released = 0
-        """How many publishes may proceed, but have not been resumed by the event loop yet."""
+        """The number of publishes whose wait is over, but whose tasks have not run again yet."""
 
     def __bool__(self) -> bool:
         """Whether a new publish must call `wait` first, so that it doesn't overtake anything.

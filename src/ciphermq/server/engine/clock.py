@@ -11,8 +11,9 @@ time             is for                                    when the system's clo
 ===============  ========================================  ====================================
 
 The steady clock is monotonic. Expiry can't be undone, and a clock that jumps ahead is often wrong.
-So expiry waits until a client's clock confirms the new time. The clock can be just as wrong at the
-start, so nothing expires before the first client has connected either.
+So after a forward jump, expiry ignores the jump until a client's clock confirms the new time. The
+clock may also be wrong when the broker starts, so nothing expires before the first client has
+connected either.
 """
 
 from __future__ import annotations
@@ -31,9 +32,11 @@ _MIN_JUMP_MS: Final = 500
 clock. NTP makes smaller corrections gradually, and to both clocks alike.
 """
 _LOCAL_JUMP_MS: Final = 7 * limits.DAY * 1000
-"""The largest forward jump of the clock that a client on the broker's own machine can confirm. Such
-a client reads the same clock, so its agreement proves nothing. Up to this size it is accepted
-anyway, because many brokers have no other clients, and most small jumps are corrections.
+"""A forward jump of the broker's clock affects expiry only once a client's clock agrees with it.
+This is the largest jump that a client on the broker's own machine can confirm.
+
+Such a client reads the same clock, so its agreement proves nothing. Smaller jumps are accepted
+anyway, because many brokers have only local clients, and most small jumps are corrections.
 """
 _INTERVAL: Final = 1.0
 """Seconds between two comparisons of the system's clock with the monotonic clock. We must poll,
@@ -59,8 +62,9 @@ class BrokerClock:
     ) -> None:
         """Create the clock.
 
-        `steady` is the monotonic clock. It starts at the same time as `system`, but doesn't follow
-        when `system` is set. `awake` is a clock that stops while the machine is suspended.
+        `steady` is the monotonic clock. It starts with the same value as `system`, the wall clock,
+        but doesn't jump when the wall clock is set. `awake` is a clock that stops while the machine
+        is suspended.
         """
         self.steady = steady or SteadyClock()
         self._system = system
@@ -90,7 +94,7 @@ class BrokerClock:
         return self.time_of_day() - self.unconfirmed_ms
 
     def left_until(self, expires_ms: int) -> int | None:
-        """Return the ms left until `expires_ms`, or None if it is 0 or expiry is paused."""
+        """Return the ms left until `expires_ms`; None if `expires_ms` is 0 or expiry is paused."""
         if not expires_ms or self.expiry_paused:
             return None
         return max(0, expires_ms - self.trusted())
@@ -112,7 +116,7 @@ class BrokerClock:
     # --- changes ------------------------------------------------------------------------------
 
     def on_change(self, listener: Callable[[], None]) -> None:
-        """Call `listener` whenever the clocks change so that deadlines must be recomputed."""
+        """Call `listener` after each change of the clocks that requires new deadlines."""
         self._listeners.append(listener)
 
     def _changed(self) -> None:
@@ -160,11 +164,14 @@ class BrokerClock:
             self._changed()
 
     def hear(self, client_ms: int, *, elsewhere: Callable[[], bool] = lambda: True) -> None:
-        """Compare the broker's clock with the time in a client's HELLO, which is 0 if absent.
+        """Compare the broker's clock with `client_ms`, the time in a client's HELLO (0 if none).
 
-        `elsewhere` says whether the client is on another machine. A client on this machine reads
-        the same clock, so it can't confirm a jump larger than `_LOCAL_JUMP_MS`. After a start,
-        expiry is paused until a client connects whose clock agrees, or that states no time.
+        If the two agree, that can confirm an earlier jump of the broker's clock. `elsewhere` says
+        whether the client is on another machine. A client on this machine reads the same clock, so
+        it can't confirm a jump larger than `_LOCAL_JUMP_MS`.
+
+        After the broker's start, expiry is paused until a client connects that has an agreeing
+        clock or sends no time.
         """
         self.check()
         before = self.times()
@@ -174,9 +181,10 @@ class BrokerClock:
         elif abs(ahead_ms) <= limits.CLOCK_SKEW * 1000:
             self.expiry_paused = False
             unconfirmed_ms = self.unconfirmed_ms
-            # A client's clock may differ from ours by a certain skew. If our clock has jumped by
-            # less than that, the client's time may fit both the old and the new time. So the client
-            # confirms the jump only if its time is at least as close to the new time.
+            # A client's clock may differ from ours by up to `limits.CLOCK_SKEW`. If our clock has
+            # jumped by less than that, the client's time may fit both the old and the new time. So
+            # the client confirms the jump only if its time is at least as close to the new time as
+            # to the old one.
             near = all(
                 abs(ahead_ms) <= abs(ahead_ms + jump_ms)
                 for jump_ms in (unconfirmed_ms, self.offset_ms - self._agreed_ms)

@@ -52,7 +52,10 @@ class _Slot:
 
 
 class DeliveryQueue:
-    """A consumer's deliveries that wait for their bytes. This is the broker's `ConsumerSink`."""
+    """A consumer's deliveries, queued while their batches are read from disk.
+
+    This class implements the broker's `ConsumerSink`.
+    """
 
     def __init__(
         self,

@@ -93,8 +93,8 @@ class Dispatch:
     def _follow_clock(self) -> None:
         """Tell the broker of a clock jump, and reset the timer.
 
-        The timer would otherwise be late after a suspend, because it stands still while the machine
-        is suspended.
+        The event loop's timers stand still while the machine is suspended, so the old timer would
+        fire late after a suspend.
         """
         self._set_times()
         if self._timer is not None:
@@ -103,7 +103,7 @@ class Dispatch:
         self.wake()
 
     def wake(self) -> None:
-        """Schedule a round of deliveries, because a message may be ready or a deadline nearer."""
+        """Schedule a round of deliveries, because a message may be ready or a deadline changed."""
         if not self._awake:
             self._awake = True
             self._loop.call_soon(self._run)
@@ -202,9 +202,9 @@ class Dispatch:
         consumer = self._broker.state.deliveries.consumers.get(number)
         if consumer is None or consumer.credit <= 0 or consumer.queue.spec.paused:
             return False
-        # Transient messages are never stored, so they overtake deliveries that are still being read
-        # from disk. The client must have credit left when those deliveries arrive. So while any are
-        # being read, don't let the credit become negative.
+        # These messages are never stored, so they overtake the deliveries that are still being read
+        # from disk. From the client's point of view, it must still have credit when those slower
+        # deliveries arrive. So while any are being read, don't let the credit become negative.
         outgoing = consumer.sink
         if consumer.credit < messages and isinstance(outgoing, DeliveryQueue) and outgoing.reading:
             return False

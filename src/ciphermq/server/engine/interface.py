@@ -71,7 +71,7 @@ class Published(msgspec.Struct, frozen=True):
 
 
 class Delivery(msgspec.Struct, frozen=True):
-    """A batch delivered to a consumer. It is unacked until each message in `live` is settled."""
+    """A batch delivered to a consumer. It stays unacked until all its messages are settled."""
 
     consumer: int
     """The consumer's number, or 0 for a fetch."""
@@ -243,20 +243,24 @@ class Engine(Protocol):
         """Return a queue's consumers, and why its messages are waiting."""
 
     def oldest_message_ms(self, name: str) -> int:
-        """Return since when a queue's oldest ready, unacked or retried message has waited, or 0."""
+        """Return the time at which a queue's oldest message began to wait, or 0 if it has none.
+
+        This covers messages that are ready, unacked, or waiting for a retry.
+        """
 
     async def oldest_sealed(self, names: list[str], since_ms: int) -> list[OldestSealed]:
         """Return when each queue's oldest batch was sealed, ignoring those before `since_ms`.
 
-        This covers the batches wherever they are stored. Messages of an extension's kind are left
-        out, and so are dead letters whose sender the receiver has refused.
+        Receivers use this to learn which of their old keys are still needed. Only sealed batches
+        count, wherever they are stored. A dead letter doesn't count if the receiver rejected it
+        because its sender is not allowed.
         """
 
     def queues(self) -> list[QueueInfo]: ...
     async def payloads(self, prefix: str) -> list[QueueInfo]:
-        """List the queues of large payloads' chunks whose names begin with `prefix`.
+        """List the queues that hold chunks of large payloads, if their names begin with `prefix`.
 
-        The list is empty if `queues` already includes such queues.
+        An engine whose method `queues` already lists such queues returns an empty list here.
         """
 
     def exchange(self, name: str) -> ExchangeSpec | None: ...
@@ -272,7 +276,7 @@ class Engine(Protocol):
         """Check in advance that a payload of `size` bytes could be published with this header.
 
         Raises what `publish` would raise if the batch is unroutable, or if the payload could never
-        fit one of its queues.
+        fit into one of the queues that it is routed to.
         """
 
     async def consume(
@@ -458,10 +462,10 @@ class Engine(Protocol):
         """
 
     def on_loss(self, callback: Callable[[str], None]) -> None:
-        """Call `callback` whenever a queue has lost its messages, with a new id for that loss.
+        """Call `callback` whenever a queue has lost its messages, passing a new id for that loss.
 
-        All servers get the same id. During `start`, the callback gets the id of the most recent
-        earlier loss.
+        All servers of a cluster get the same id. During `start`, the callback gets the id of the
+        most recent earlier loss.
         """
 
     def guard_dead_letters(self, guard: DeadLetterGuard) -> None:

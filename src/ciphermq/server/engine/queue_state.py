@@ -41,9 +41,9 @@ def state_of(queue: Queue, times: Times) -> QueueState:
 def states_of(parts: list[Queue], times: Times, *, unconsumed: bool) -> QueueState:
     """Return the state of a cluster's queue, combined from this server's `parts` of it.
 
-    The server has one part for each client that consumes the queue, with the batches that it has
-    prefetched for that client. `unconsumed` says that further messages are waiting in RabbitMQ, and
-    nobody consumes the queue.
+    For each client that consumes the queue, the server keeps a local queue (a part), which holds
+    the batches that it has prefetched from RabbitMQ for that client. `unconsumed` says that further
+    messages are waiting in RabbitMQ, and nobody consumes the queue.
     """
     found = [state_of(each, times) for each in parts]
     consumers = [consumer for each in found for consumer in each.consumers]
@@ -61,12 +61,12 @@ def sum_of(
     consumers: int,
     since_ms: int = 0,
 ) -> QueueInfo:
-    """Return the counts of a queue whose messages are only partly at this server.
+    """Return the total counts of a queue that has only some of its messages at this server.
 
-    `here` has the counts of the queue's parts at this server. `waiting` is the number of batches
-    that are stored elsewhere, and `since_ms` is when the first of those batches arrived, or 0.
-    `arriving` is the number of messages still to come from another engine, and `consumers` is the
-    number of consumers at other servers.
+    `here` has the counts of the local queues that hold those messages. `waiting` is the number of
+    batches that are stored elsewhere, and `since_ms` is when the first of those batches arrived, or
+    0. `arriving` is the number of messages still to come from another engine, and `consumers` is
+    the number of consumers at other servers.
     """
     return QueueInfo(
         spec=spec,

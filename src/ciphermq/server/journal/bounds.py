@@ -8,15 +8,15 @@ format is big-endian::
     slot = 8s "CMQBNDS1" | u64 generation | 16s journal id | u64 first segment | u64 last segment
            | 8s marker of the last segment | u64 sequence | u8 closed | u32 crc of all before
 
-The file never claims more than the log would contain after a crash at any moment:
+The file never claims more than the log would contain if the broker crashed at that moment:
 
-- `last` and `sequence` rise after their group is synced, and before it is confirmed.
+- `last` and `sequence` rise after a group of records is synced, and before it is confirmed.
 - `first` rises before the former first segment is deleted.
 - A change overwrites the older slot in place. So a torn write leaves the newer slot intact, and a
   change needs no free space on a full disk.
 
-Brokers of 2.0.0b1 and older ignore the file, and go on appending and compacting. If a log has
-outgrown its bounds, such a broker has used it, and the bounds are recreated.
+Brokers of 2.0.0b1 and older ignore the file, and go on appending and compacting. If a log reaches
+further than its bounds say, such a broker has used it, and the bounds are recreated.
 """
 
 from __future__ import annotations
@@ -75,8 +75,8 @@ class Bounds(NamedTuple):
         if self.closed:
             return end.segment > self.last or end.sequence > self.sequence
         # The file ``bounds`` is updated only after a new segment's first group of records is
-        # written, and a crash may come in between. So one such extra group is no sign of an older
-        # broker.
+        # written, and a crash may come in between. So if the log reaches just that one group beyond
+        # the bounds, an older broker need not be the cause.
         return (end.segment, end.start) > (self.last + 1, BLOCK_SIZE)
 
 
@@ -142,7 +142,7 @@ class BoundsFile:
             self._files.close(fd)
 
     def write_as_found(self, end: ScannedGroup | None, *, journal: bytes | None = None) -> None:
-        """Record the present first and last segment as the bounds of a log that is not open.
+        """Record the segments that now exist as the log's bounds. The log must not be open.
 
         `end` is the log's last group of records, or None if the log has no records.
         """
@@ -159,8 +159,9 @@ class BoundsFile:
     def missing_at_start(self, segments: list[int], end: ScannedGroup | None) -> list[Gap]:
         """Return the segments that should come before `segments`, but are missing.
 
-        `end` is the log's last good group of records. If a broker is running, this object must have
-        been created after `segments` and `end` were read.
+        `end` is the log's last good group of records. If a broker is running, the caller must read
+        `segments` and `end` first, and only then create this object, which reads the file
+        ``bounds``.
         """
         if self.damaged:
             reason = "the file is damaged, so nothing shows whether segments are missing"
@@ -169,10 +170,10 @@ class BoundsFile:
         if bounds is None or not bounds.first or not segments or bounds.outgrown(end):
             return []
         gaps = self._missing(bounds.first, min(segments[0] - 1, bounds.last))
-        # An older broker deletes compacted segments without updating the file ``bounds``. We can
-        # tell that such a broker has run only if it began a new segment, or wrote anything after an
-        # orderly stop. Otherwise its compaction looks like a loss, so the error mentions that
-        # possibility.
+        # A broker of an older release deletes compacted segments without updating the file
+        # ``bounds``. We can tell that such a broker has run only if it began a new segment, or
+        # wrote anything after an orderly stop. Otherwise the segments that it deleted look lost, so
+        # the error mentions that possibility.
         older = " (nothing is lost if an older CipherMQ has run here since, and compacted it)"
         return [gap._replace(reason=gap.reason + older) for gap in gaps]
 

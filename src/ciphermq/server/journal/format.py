@@ -118,8 +118,8 @@ class SegmentHeader:
         find the next group after damage.
         """
         self.seed = crc32(segment.to_bytes(8, "big"), crc32(secret[8:]))
-        """The value from which the start value of each CRC in the segment is derived, by XOR with
-        the offset of the checked bytes.
+        """The seed of the segment's CRCs. Each CRC starts from this seed, XORed with the file
+        offset of the bytes that it checks.
         """
 
     def encode(self) -> bytes:

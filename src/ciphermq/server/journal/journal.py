@@ -2,12 +2,13 @@
 
 A record has a kind, a small body (its *meta*) and perhaps a payload; the journal doesn't interpret
 them. Each appended record gets an ascending number (lsn) and becomes durable with its *group*, the
-records that are written and synced together. A start reads back only the metas; payloads are read
-one by one, by location.
+records that are written and synced together. A start reads back only the records' metas; payloads
+are read one by one, by location.
 
 The log is a sequence of segment files (see `format`). Each segment begins with a snapshot of the
-state that the journal's owner would otherwise need older segments for. So the oldest segment can be
-dropped as soon as the owner has appended its live records again. The modules:
+caller's state, so that this state doesn't depend on older segments. So the oldest segment can be
+dropped as soon as the caller has appended new copies of the records in it that are still needed
+(live). The modules:
 
     writer     the thread that writes, syncs and confirms groups
     recovery   a start: replays the log, cuts off a half-written end, stops at damage
@@ -261,10 +262,10 @@ class Journal:
         `flush` is called.
 
         `kind` is 1 to 255. `payload` is not copied and must not change. When the disk is full,
-        records with a payload are refused unless they are `essential`. Set that flag for every
-        record that is rewritten so that a segment can be dropped. When the segment is full, a new
-        one begins with ``snapshot()``, before this record. Raises `JournalFailed` after
-        `on_failed`.
+        records with a payload are refused unless they are `essential`. Compaction must set that
+        flag for the copies that it writes in order to delete a segment. When the segment is full, a
+        new one begins with ``snapshot()``, before this record. Raises `JournalFailed` once the
+        journal has failed.
         """
         writer = self._writer
         if writer is None or self._closed or writer.failure is not None:
@@ -312,9 +313,10 @@ class Journal:
         self._running().resumed = (refused, self._next_lsn)
 
     def _begin_segment(self, writer: JournalWriter, size: int) -> None:
-        """Begin a new segment, unless a record of `size` bytes fits into this one after all.
+        """Begin a new segment, unless a record of `size` bytes fits into the current one.
 
-        The record may fit if a full disk has refused earlier records, which then take no space.
+        The caller has found too little space left. But its count includes records that a full disk
+        has since refused, and those take no space.
         """
         if writer.rotations == self._rotations:
             # Records that the full disk refused take no space in the segment, so add their bytes

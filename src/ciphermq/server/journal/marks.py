@@ -63,8 +63,8 @@ class Mark(msgspec.Struct, frozen=True, array_like=True):
     contains records from before the position.
     """
     proof: WrittenGroup
-    """A group of records that ends with the record `lsn` or a later one. Finding that group proves
-    that the log reaches this position.
+    """A group of records whose last record has the number `lsn` or a higher one. Finding that group
+    proves that the log reaches this position.
     """
     tail: int
     """A checksum of the log's last bytes up to the end of the group of records `proof`. The record
@@ -136,10 +136,10 @@ def misfit(files: Files, directory: Path, mark: Mark) -> str | None:
 
 
 def beginnings(files: Files, directory: Path, lsn: int) -> list[int]:
-    """Return the number of each segment's first record, where that number is at most `lsn`.
+    """Return the number of each segment's first record, leaving out numbers above `lsn`.
 
-    Only that one record is read from each segment, because there may be thousands of segments, and
-    a group can have thousands of records.
+    For speed, only that one record is read from each segment, and not its whole group of records.
+    There may be thousands of segments, and a group can have thousands of records.
     """
     found: list[int] = []
     for segment in list_segments(files, directory):

@@ -159,7 +159,8 @@ class _Recovery:
         self._bounds = bounds
         self._resume = resume
         self._since = 0
-        self._proven = 0  # the checkpoint shows that records up to this number were synced
+        # A checkpoint has shown that the records up to this number were synced to the disk.
+        self._proven = 0
         self._files = files
         self._directory = directory
         self._replay = replay

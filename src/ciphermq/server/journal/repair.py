@@ -64,7 +64,9 @@ class Repaired(msgspec.Struct, frozen=True):
     start was lost. It says what replaced the snapshot. Empty if the snapshot was not lost.
     """
     aside: Path | None
-    """The directory to which the damaged files were moved, or None if they stay in use."""
+    """The directory to which the damaged segment files were moved, or None if the repair didn't
+    have to replace any file.
+    """
 
 
 def check_repaired(files: Files, directory: Path) -> None:
@@ -277,4 +279,4 @@ def _good_entries(scan: SegmentScan, group: ScannedGroup) -> Iterator[JournalEnt
 
 
 def _ignore(_gap: Gap) -> None:
-    """Ignore a damaged place in the log, because `verify` reports these places."""
+    """A callback for damaged places that does nothing, because `verify` reports them."""

@@ -1,4 +1,7 @@
-"""The reserve: disk space that the journal holds back, so that a full disk can be emptied."""
+"""The reserve: disk space that the journal holds back for when the disk is full.
+
+Freeing space requires writing acks and compaction's copies first, and the reserve is for those.
+"""
 
 from __future__ import annotations
 
@@ -19,8 +22,8 @@ use is soon taken by the program that filled the disk, or by the broker's own lo
 """
 _LEFT_STEPS: Final = 4
 """If the disk is too full for the journal's whole reserve of space, the journal reserves as much as
-fits, but leaves some space free for the catalog and the audit trail. This is that space, in steps
-of up to `_LARGEST_STEP` bytes.
+fits, but leaves some space free for the catalog and the audit trail. This constant says how much it
+leaves, in allocation steps. A step has at most `_LARGEST_STEP` bytes.
 """
 _LOAN_BYTES: Final = 256 * limits.KIB
 """How many bytes of its reserved disk space the journal gives up at a time for other files, when
@@ -37,11 +40,11 @@ T = TypeVar("T")
 
 
 class Reserve:
-    """A preallocated file that is shortened when the disk is full.
+    """A preallocated file that holds disk space in reserve. It shrinks when the disk is full.
 
     Acks, compaction copies and all other records that help to free space may use the released
-    space. Publishes may not, and wait until the reserve is complete again. After the start only the
-    writer thread changes the reserve.
+    space. Publishes may not: they are refused until the reserve has its full size again. After the
+    start only the writer thread changes the reserve.
     """
 
     def __init__(self, files: Files, directory: Path, size: int) -> None:
@@ -110,7 +113,8 @@ class Reserve:
     def lend(self) -> bool:
         """Give up a little of the reserved disk space, so that the catalog can write.
 
-        Returns False if the catalog has already had its share, or if nothing is left.
+        Returns False if the catalog has already had as much of the reserve as it may take, or if
+        the reserve is used up.
         """
         if self._lent * _LENT_FRACTION >= self.size:
             return False
@@ -143,12 +147,12 @@ class Reserve:
 
 @contextlib.contextmanager
 def free_space_for_start(files: Files, directory: Path) -> Iterator[None]:
-    """If the disk is full, release a little of the space that the log in `directory` reserves.
+    """If the disk is full, release a little of the journal's reserve so that a broker can start.
 
-    The journal takes back the unused part of that space when it is opened. If the ``with`` block
-    fails, this function takes the space back instead. Otherwise a service manager that keeps
-    repeating a failed start would use up the reserve. The function raises no error of its own,
-    since the start reports a journal that is missing, in use or unreadable.
+    When the journal in `directory` is opened, it reserves whatever is left of that space again. If
+    the ``with`` block fails, this function reserves the space again instead. Otherwise a service
+    manager that keeps repeating a failed start would use up the reserve. The function raises no
+    error of its own, since the start reports a journal that is missing, in use or unreadable.
     """
     held = 0
     with contextlib.suppress(OSError):

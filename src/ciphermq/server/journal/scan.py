@@ -57,16 +57,17 @@ class Gap(NamedTuple):
     """The offset where good bytes begin again, or the end of the file."""
     reason: str
     followed: bool
-    """Whether more of the log was written after this place had been synced. If so, the bytes here
-    were once good, and the gap is damage. Otherwise the gap is the end of the log, which a crash
-    has left half written.
+    """Whether the log goes on after this place, which proves that the place was once synced. If so,
+    the bytes here were once good, and the gap is damage. Otherwise the gap is the end of the log,
+    which a crash has left half written.
     """
 
 
 class SegmentScan:
     """A segment file that is open for scanning.
 
-    When a method raises `BadBytes`, the error is about the offset that the caller asked for.
+    When a method raises `BadBytes`, the bad bytes belong to whatever begins at the offset that the
+    caller passed.
     """
 
     def __init__(self, files: Files, directory: Path, segment: int) -> None:
@@ -181,7 +182,7 @@ def walk(
 
 
 class _Order:
-    """Remembers where the scan of the log is, so that missing or reordered parts are noticed."""
+    """Tracks which segment and group of records a scan expects next, to notice missing ones."""
 
     def __init__(self, on_gap: Callable[[Gap], None]) -> None:
         self.segment: int | None = None

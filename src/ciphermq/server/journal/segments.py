@@ -251,8 +251,8 @@ class Written(msgspec.Struct, frozen=True):
     size: int
     """The size in bytes of the whole group of records."""
     snapshot: int
-    """The size of the segment's first record (a snapshot), if that record is in this group of
-    records.
+    """The size of the snapshot record with which the segment begins, if that record is in this
+    group of records. Otherwise 0.
     """
     payloads: int
     """The number of records with a payload."""
@@ -260,9 +260,9 @@ class Written(msgspec.Struct, frozen=True):
     overhead: int
     """The size of the headers and metadata of the records with a payload."""
     carried: int = 0
-    """The size of the payload-free records that compaction has written, such as deduplication
-    entries. A later compaction of this segment would have to write such records again, so they
-    don't count as space that it would free.
+    """The size of the records without a payload that compaction has written, such as copies of
+    deduplication entries. A later compaction of this segment would have to write such records
+    again, so they don't count as space that it would free.
     """
 
 
@@ -286,8 +286,10 @@ class _Segment:
         self.records = 0  # number of records written with a payload
         self.overhead = 0  # headers and metadata of these records
         self.live_records = 0
-        self.live_bytes = 0  # payloads only
-        self.carried = 0  # bytes of compaction's records without a payload, since the start
+        self.live_bytes = 0  # the size of the live records' payloads, without their headers
+        # The bytes of the records without a payload that compaction has written to this segment
+        # since the broker's start.
+        self.carried = 0
 
     @property
     def live(self) -> int:
@@ -302,11 +304,11 @@ class _Segment:
         return self.size - self.fixed - self.live - self.carried - self.records * _COPY_OVERHEAD
 
     def fits(self, available: int, *, begun: bool = False) -> bool:
-        """Whether the needed records can be copied into `available` bytes, leaving some for acks.
+        """Whether copies of the segment's live records fit into `available` bytes, with a margin.
 
-        Beginning a compaction needs a larger margin than continuing one (`begun`). That makes it
-        unlikely that a compaction has to pause halfway, when its copies take space but have not
-        freed any yet.
+        The margin leaves space for acks. Beginning a compaction needs a larger margin than
+        continuing one (`begun`). That makes it unlikely that a compaction has to pause halfway,
+        when its copies take space but have not freed any yet.
         """
         if not self.live_records:
             return True
@@ -329,10 +331,10 @@ class _Segment:
 class SegmentUsage:
     """Counts how much of each segment is still needed (live). May be called on any thread.
 
-    A record is live until its payload is released, and dead afterwards. Its header and metadata
-    count with the payload. Acks and similar records are needed only as long as the records that
-    they refer to. Segment headers and snapshots count as neither live nor dead: every segment has
-    them, so dropping a segment saves none of that space in the end.
+    A record is live until its payload is released, and dead afterwards. The record's header and
+    metadata are counted together with its payload. Acks and similar records are needed only as long
+    as the records that they refer to. Segment headers and snapshots count as neither live nor dead:
+    compaction can't save their space, because each new segment needs them too.
     """
 
     def __init__(self, segment_size: int) -> None:
@@ -377,7 +379,7 @@ class SegmentUsage:
             ]
 
     def changed(self, segment: int, records: int, size: int) -> None:
-        """Count `records` payloads of a segment as needed or, if negative, as no longer needed."""
+        """Add `records` and `size`, which may be negative, to a segment's live payloads."""
         with self._lock:
             info = self._segments.get(segment)
             if info is not None:
@@ -418,13 +420,16 @@ class SegmentUsage:
         """Return the oldest segment if it should be compacted now.
 
         A record is *live* while its payload is needed, and *dead* otherwise. `available` is the
-        space that copies of live records may take. If they fit, the segment is due when
+        space that copies of live records may take. If the copies fit, the oldest segment is due in
+        three cases:
 
-        - more than half of the log is dead, and the dead part is as large as two segments. Without
-          that minimum, a log could be compacted endlessly if its records have no payloads. Such
-          records are needed for a while, and so are copied, but they never count as live.
-        - it is nearly all dead, and the log is larger than `available`: the disk may soon be full.
-        - the disk is full (`urgent`), and compaction frees space, here or in a later segment.
+        - More than half of the log is dead, and the dead part is at least two segments in size.
+        - The oldest segment is nearly all dead, and the log is larger than `available`, so that the
+          disk may soon be full.
+        - The disk is full (`urgent`), and compacting this segment or later ones frees space.
+
+        The minimum of two segments prevents endless compaction. Records without a payload never
+        count as live, but some of them are needed for a while, and so are copied each time.
         """
         with self._lock:
             if len(self._segments) < 2:

@@ -24,7 +24,7 @@ class Problem(msgspec.Struct, frozen=True):
     path: Path
     offset: int
     size: int
-    """Bytes that are lost, as far as is known."""
+    """How many bytes are lost at this place, as far as that is known."""
     reason: str
     lsn: int = 0
     """The number of the record whose payload is damaged, or 0 if the damage is elsewhere."""
@@ -47,8 +47,8 @@ class JournalCheck(msgspec.Struct, frozen=True):
     problems: list[Problem]
     """The damaged places. Empty if the log is undamaged."""
     torn: Problem | None
-    """The half-written end of the log, if there is one after a crash or while a broker writes. This
-    is not damage: the next start cuts it off.
+    """The half-written end of the log, or None. A crash can leave one, and so can a broker that is
+    writing right now. This is not damage: the next start cuts it off.
     """
 
 
@@ -147,7 +147,10 @@ def has_log(files: Files, directory: Path) -> bool:
 
 
 def extent(files: Files, directory: Path) -> tuple[int, int]:
-    """Return the bytes and number of all segments, or raise `JournalError` if there is no log."""
+    """Return the total size in bytes of the log's segments, and their number.
+
+    Raises `JournalError` if there is no log.
+    """
     try:
         found = has_log(files, directory)
         segments = list_segments(files, directory) if found else []

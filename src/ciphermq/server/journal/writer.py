@@ -4,9 +4,9 @@ Only one group at a time is written, synced and confirmed; meanwhile the next on
 queue. So at most one group on the disk can be torn, which allows recovery to distinguish a torn end
 from damage.
 
-Even a single small group is written in this thread, although handing it over costs half as much as
-a fast sync. There is no way to know in advance that a sync will hang, and on the event loop it
-would stall every client.
+Even a single small group is written in this thread and not on the event loop, although passing the
+group to the thread costs half as much as a fast sync. The reason is that any sync may hang, and a
+hanging sync on the event loop would stall every client.
 
 A failed sync is final. The kernel may have dropped the pages and marked them clean, so a second
 sync would succeed without having written them. After a failed sync nothing is written or confirmed
@@ -134,24 +134,22 @@ class JournalWriter:
         full. They take no space in the segment.
         """
         self.short = False
-        """Whether records were refused because the disk is full, and it still has no space for
-        them.
-        """
+        """Whether the disk is still too full for records that the writer has had to refuse."""
         self.free = 0
         """The disk's free bytes, not counting the journal's reserved space. This is the last
         measurement, minus what was written since.
         """
         self.resumed = (0, 0)
         """Two record numbers, set by `Journal.resume` after a full disk has refused records. The
-        first is the last refused record whose sender has been told. The second is the first record
-        that was appended after the sender was told.
+        first number is that of the last refused record whose sender has learnt of the refusal. The
+        second is that of the first record that was appended after that.
         """
         self.last = last
         """The last group of records on the disk. Other threads may read this at any time."""
         self.groups = 0
         self.sync_seconds: deque[float] = deque(maxlen=_SYNC_SAMPLES)
         self.sync_times = Histogram(_SYNC_CLASSES)
-        """How long all syncs since the start took."""
+        """A histogram of the durations of the disk syncs since the start."""
         self.on_durable: OnDurable = lambda _placed: None
         self.on_refused: OnRefused = lambda _lsns, _error: None
         self.on_failed: OnFailed = lambda _error: None
@@ -309,8 +307,8 @@ class JournalWriter:
         self.free -= size
         self._usage.wrote(tail.header.segment, written)
         # `Journal.append` can't know how records will be grouped, so its count of pending bytes
-        # includes a group header for each record. The group really has only one header. Add the
-        # others here, so that the pending bytes return to zero.
+        # includes a group header for each record. The group really has only one header. Count the
+        # surplus headers as settled too, or the pending bytes would never return to zero.
         self.settled_bytes += size + (len(group) - 1) * GROUP_SIZE
 
     def _rotate(self) -> None:
@@ -460,9 +458,9 @@ class JournalWriter:
         told, since = self.resumed
         if self._last_refused > told:
             return False
-        # A record that was appended before `Journal.resume` was called could overtake a refused
-        # record, so it is refused too. Records that are never refused, such as deferred acks, don't
-        # count.
+        # `since` is the first record that was appended after the senders had learnt of the last
+        # refusal (see `Journal.resume`). An earlier record could overtake a refused one, so it is
+        # refused too. This doesn't apply to records that are never refused, such as acks.
         if group[0].lsn < since and any(
             each.lsn < since and each.payload is not None and not each.essential for each in group
         ):

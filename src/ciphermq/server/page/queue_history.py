@@ -20,14 +20,14 @@ takes about 1 % of a core.
 """
 
 MAX_OPENED: Final = 100
-"""Maximum further queues that are sampled for the charts because somebody has opened their page.
-
-The most recently opened ones are retained.
+"""A broker with very many queues samples only some of them for its charts. An operator who opens
+another queue's web page adds that queue. This is the most queues that are added in that way, and
+the most recently opened ones are kept.
 """
 
 MAX_SAMPLES: Final = 360_000
-"""Maximum samples of all queues together. They take 20 MB, and cover an hour of 1,000 busy queues.
-With more busy queues, each has a shorter history.
+"""The most samples that are kept, for all queues together. That many take 20 MB, and cover an hour
+for 1,000 busy queues. If more queues are busy, each has a shorter history.
 """
 
 COLUMNS: Final = (

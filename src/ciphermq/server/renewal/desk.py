@@ -1,4 +1,4 @@
-"""Stores certificate renewal requests for the CA, and its answers for those who asked."""
+"""Stores requests to renew certificates until the CA fetches them, and stores the CA's answers."""
 
 from __future__ import annotations
 

@@ -79,9 +79,9 @@ class RenewalService:
         elif connection.protocol is None:
             connection.abort(why)  # a 1.x client can't renew
         else:
-            # The CA's renewal command uses a short-lived certificate for each run. Once that
-            # certificate has expired, the peer loses the command's right to list and answer
-            # requests.
+            # The peer may be the CA's own command that renews certificates (`is_agent`), which may
+            # list and answer renewal requests. That command connects with a new, short-lived
+            # certificate on each run, and loses these rights when that certificate expires.
             ended = self.context.now_ms() >= dates.validity_ms(certificate)[1]
             RenewalSession(self, connection, client, why, is_agent=is_agent and not ended)
 

@@ -34,10 +34,11 @@ _NEEDED: Final = {
     ("queue", "dead-letter"): (Action.DEAD_LETTER,),
     ("queue", "administer"): (Action.PURGE, Action.PEEK, Action.BIND, Action.DELETE),
 }
-"""The permissions that CHECK_ACCESS tests for each question about an existing queue or exchange.
+"""The permissions that a CHECK_ACCESS request tests for an existing queue or exchange.
 
-The key is the question, in the words of the access rules: the kind of object, and what the client
-wants to do. The answer is yes only if the client is allowed every `Action` in the value.
+The key is what the request asks about, in the words of the access rules: the kind of object, and
+what the client wants to do. The answer is yes only if the client is allowed every `Action` in the
+value.
 """
 
 
@@ -73,9 +74,9 @@ async def _decide(
     decision = next((each for each in decisions if not each.allowed), decisions[0])
     if not decision.rule:
         return decision
-    # The answer suggests an access rule, which must grant all of the needed permissions. A rule for
-    # `action` itself may not be enough, as for most actions on an inbox. In that case, suggest a
-    # rule for `administer`.
+    # The answer suggests an access rule, which must grant all of the needed permissions. A rule
+    # that grants just `action` may not do that, as is the case for most actions on an inbox. Then
+    # suggest a rule that grants `administer` instead.
     rights = [RIGHTS.get((each, resource.kind)) for each in needed]
     suffices = all(each and action in (each.grants or ()) for each in rights)
     rule = context.access.rule_for(client, action if suffices else "administer", resource)

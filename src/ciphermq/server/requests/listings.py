@@ -30,7 +30,7 @@ class Listed(NamedTuple):
     """An item of a list. Its row is made only if it is on the requested page."""
 
     name: str
-    """The name to which `prefix` applies, and by which the list is sorted."""
+    """The item's name. The list is sorted by it, and filtered by the request's `prefix`."""
     resource: Resource
     row: Callable[[], Row]
 

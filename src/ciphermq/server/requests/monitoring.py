@@ -65,7 +65,7 @@ async def trace(context: ServerContext, client: str, frame: Trace) -> Row | None
 async def audit_head(
     context: ServerContext, client: str, frame: AuditHead
 ) -> dict[str, Any] | None:
-    """Return the newest entry of the audit trail that is on disk."""
+    """Return the newest audit entry that has been written to the disk, or None."""
     context.access.require(client, Action.READ, AUDIT_HEAD)
     head = context.audit.head
     return None if head is None else msgspec.to_builtins(head)

@@ -67,9 +67,10 @@ def parse_object(text: str) -> ObjectPattern:
 
 
 def parse_question(action: str, text: str) -> ObjectPattern:
-    """Parse an object as `parse_object` does.
+    """Parse the object in a question such as "may this client do `action` on `text`?".
 
-    Raises `ValueError` if that fails, or if the object has no such action.
+    Raises `ValueError` if `parse_object` refuses `text`, or if `action` doesn't apply to that kind
+    of object.
     """
     wanted = parse_object(text)
     possible = [each for each in ACTIONS if each in APPLICABLE[wanted.kind]]
@@ -186,8 +187,9 @@ class AccessSection(Section):
     @classmethod
     def _check_groups(cls, groups: dict[str, tuple[str, ...]]) -> dict[str, tuple[str, ...]]:
         for name, members in groups.items():
-            # TOML takes every key below [access.groups] as a group. A setting of [access] that is
-            # written there by mistake would silently have no effect.
+            # In TOML, every key after the heading [access.groups] belongs to that table, and so
+            # defines a group. A setting of [access] that is written there by mistake would silently
+            # have no effect.
             if name in AccessSection.model_fields:
                 raise ValueError(f"{name!r} is a key of [access]: write it above [access.groups]")
             if not _GROUP_NAME.fullmatch(name):

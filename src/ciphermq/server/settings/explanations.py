@@ -136,7 +136,7 @@ def locate(location: list[str], path: Path, text: str) -> str:
 
 
 def _find_line(text: str, location: list[str]) -> int | None:
-    """Return the line (from 1) of a section or of a section's key."""
+    """Return the number of the line that has this section or key, counting from 1, or None."""
     wanted = ".".join(location)
     section = ""
     for number, line in enumerate(text.splitlines(), 1):

@@ -1,7 +1,7 @@
 """Finds settings that are valid, but can't have the effect that was meant.
 
-They are warnings and not errors, because a server that started with such a file must go on
-starting. A key that has its default value is never reported, because ``config show`` writes out
+Such settings cause warnings and not errors, because a configuration that has worked so far must
+keep working. A key that has its default value is never reported, because ``config show`` writes out
 every key.
 """
 
@@ -41,8 +41,9 @@ def ineffective_settings(settings: ServerSettings, environment: Mapping[str, str
         yield from _unused("audit", settings.audit, "audit.enabled is false", but="enabled")
     if settings.token is not None and settings.storage.at_rest_key_path is None:
         yield "[token] has no effect: it unwraps storage.at_rest_key_path, which is empty"
-    # Skip these checks for a configuration file of CipherMQ 1.x. Such a file must name every log
-    # file, and implies `one_x.tls_1_2`, so the warnings would be false alarms.
+    # Skip these checks for a configuration file of CipherMQ 1.x. Such a file has to name every log
+    # file, and is always read as if it set `one_x.tls_1_2`. So these warnings would be false
+    # alarms.
     if settings.server.connection_type is None:
         yield from _logging(settings.logging)
         if not settings.one_x.enabled:
@@ -170,7 +171,7 @@ def _database(database: DatabaseSection) -> Iterator[str]:
         yield from _no_effect("database", keys, "a Unix socket has no TLS")
         return
     if not all(is_host(each.host) for each in database.hosts):
-        # The value is not shown: a URL may have a password in it.
+        # The warning doesn't quote the value, because it may be a URL with a password.
         yield (
             "database.host can't be reached: it takes HOST, HOST:PORT or [IPV6]:PORT, or several "
             "with commas, and no URL"

@@ -102,8 +102,9 @@ def _convert_v1_file(values: dict[str, Any], path: Path) -> tuple[str, ...]:
 def _check_commands(values: dict[str, Any], path: Path, text: str) -> None:
     """Refuse ``*_command`` settings in a file that other users can change.
 
-    The commands run as the current user. That may be root, for example in a maintenance command,
-    while the file belongs to a broker that an attacker has broken into.
+    These commands run as whoever loads the file, which may be root during maintenance. If the
+    broker's user could change the file, an attacker who has broken into the broker could run
+    commands as root.
     """
     commands = [
         f"{name}.{key}"

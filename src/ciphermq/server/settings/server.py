@@ -377,7 +377,7 @@ class ServerSettings(BaseSettings):
 
     @property
     def left_out(self) -> tuple[str, ...]:
-        """A warning for each value that was left empty, or that is a 1.x setting without effect."""
+        """The warnings from loading the file: for empty values, and for ignored 1.x settings."""
         return self._left_out
 
     @property
@@ -394,8 +394,9 @@ class ServerSettings(BaseSettings):
     def makes_at_rest_key(self) -> bool:
         """Whether the server creates its at-rest key if that is missing.
 
-        The server does so for a configuration of CipherMQ 1.x without an ``aes_key``. Such a file
-        must work unchanged, and `ciphermq init` has not made a key for it.
+        The at-rest key encrypts the catalog, and `ciphermq init` normally creates it. A
+        configuration file of CipherMQ 1.x must work without that command. So the server creates the
+        key itself for such a file, unless the file has an ``aes_key`` to derive it from.
         """
         return self.server.connection_type is not None and self.encryption is None
 

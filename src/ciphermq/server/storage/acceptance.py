@@ -45,11 +45,11 @@ def check_acceptable(storage: BrokerStorage, found: Inspection) -> None:
 
 
 def accept(storage: BrokerStorage, found: Inspection) -> list[str]:
-    """Accept the losses in `found`, so that the broker starts; return a text for each change.
+    """Accept the losses of data in `found`, so that the broker can start; list the changes made.
 
-    The marker file, which records the ids of the broker's journal and catalog, then names the parts
-    that are left. A catalog that can't be read or decrypted is moved into a directory of its own.
-    The call can be repeated after a crash.
+    The marker file records the ids of the broker's journal and catalog. It is rewritten to name
+    only the parts that still exist. A catalog that can't be read or decrypted is moved into a
+    directory of its own. The call can be repeated after a crash.
     """
     parts, done = {loss.part for loss in found.losses}, []
     catalog = found.catalog.name if found.catalog else ""
@@ -58,7 +58,8 @@ def accept(storage: BrokerStorage, found: Inspection) -> list[str]:
         catalog = ""
     elif found.unchecked is not None or storage.settings is None:
         # If the catalog could not be checked, the marker file keeps naming the same catalog as
-        # before. Without a configuration, a catalog in PostgreSQL can't be checked either.
+        # before. That also applies to a catalog in PostgreSQL if no configuration was given,
+        # because the database can't be found then.
         former = next((each.catalog for each in found.markers.values()), "")
         catalog = former if found.unchecked or former.startswith(POSTGRES) else catalog
     key = storage.settings.storage.at_rest_key_path if storage.settings else None
@@ -113,8 +114,8 @@ def start_empty(storage: BrokerStorage) -> NameList:
     _check_stopped(storage)
     copies = modification_times(outer_paths(storage.settings, storage.config))
     marker = Marker(directory=str(storage.directory), accepted=True, copies=copies)
-    # Write the list of names that stay reserved for their former owners before the marker file. The
-    # broker can start as soon as the marker file is written, and it needs that list.
+    # The broker can start as soon as the marker file is written, and it then needs the list of
+    # names that stay reserved for their former owners. So write that list first.
     names = _begin_recovery(storage)
     write_marker(storage.directory / INNER, marker)
     return names

@@ -1,7 +1,8 @@
 """Finds the parts of a broker's state that are missing, or belong to another broker.
 
-The journal itself finds missing segments, when it is read. Checkpoints and page files need no
-check, because they are only a cache. Nor do large payloads, because they are stored in the journal.
+Missing journal segments are not looked for here, because the journal notices them when it is
+opened. Checkpoints and page files need no check, because they are only a cache. Nor do large
+payloads, because they are stored in the journal.
 """
 
 from __future__ import annotations
@@ -119,7 +120,7 @@ class Inspection(NamedTuple):
 
     @property
     def is_repairable(self) -> bool:
-        """Whether `repair` can help. It can't with an empty directory or an unfinished restore."""
+        """Whether `repair` can help. It can't if all data is gone or a restore is unfinished."""
         return not {loss.part for loss in self.losses} & {LostPart.EVERYTHING, LostPart.RESTORE}
 
 
@@ -167,7 +168,8 @@ def _markers(storage: BrokerStorage, losses: list[Loss]) -> dict[Path, Marker]:
     """Read the marker files, which record the ids of the broker's journal and catalog.
 
     Damaged files are added to `losses`. The result begins with the marker file in the data
-    directory. Its copies elsewhere follow, unless it overrides them (see `Marker.overrules`).
+    directory. The copies of that file in other directories follow, unless they are out of date (see
+    `Marker.overrules`).
     """
     paths = [storage.directory / INNER]
     if storage.settings is not None and storage.config is not None:
@@ -223,7 +225,10 @@ def _catalog_losses(
 
 
 def _lacks_keys_to_move(storage: BrokerStorage) -> bool:
-    """Whether a move to a cluster is under way, but the SQLite catalog to copy is missing."""
+    """Whether the server is moving to a cluster, but has lost its SQLite catalog.
+
+    The move has to copy the key records from that catalog to PostgreSQL.
+    """
     if storage.settings is None or not storage.in_postgres or storage.catalog.exists():
         return False
     note = MoveFile(storage.settings.storage.move_path).read()

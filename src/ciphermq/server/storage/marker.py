@@ -1,10 +1,10 @@
 """Markers: small JSON files that say which journal and which catalog a broker has.
 
-One marker is in the data directory (the *inner* marker), and ties its parts together. A copy is
-kept outside, because a volume that was not mounted would look like the directory of a new broker.
-Only a broker writes that copy. A command that replaces the state (repair, restore, start-empty)
-sets `accepted` in the inner marker instead. The inner marker then overrules the copies until a
-broker has rewritten them all.
+One marker is in the data directory (the *inner* marker), and shows that the journal and the catalog
+there belong together. A copy is kept outside the data directory. Without it, a data volume that is
+not mounted would look like the empty directory of a new broker. Only a broker writes that copy. A
+command that replaces the state (repair, restore, start-empty) sets `accepted` in the inner marker
+instead. The inner marker then overrules the copies until a broker has rewritten them all.
 """
 
 from __future__ import annotations
@@ -46,12 +46,12 @@ class Marker(msgspec.Struct, frozen=True):
     restoring: bool = False
     """Whether a restore into the data directory has begun and not ended."""
     copies: list[int] | None = None
-    """The modification times that this file's copies outside the data directory had when the
-    command `start-empty` was run.
+    """The modification times of the marker's copies outside the data directory, as they were when
+    the command `start-empty` wrote this marker.
 
-    An operator may run that command by mistake while the data volume is not mounted. This file is
-    then hidden once the volume is mounted, and a broker that starts with the volume updates the
-    copies. So if the times have changed, this file is outdated and no longer overrides the copies.
+    An operator may run that command by mistake while the data volume is not mounted. Mounting the
+    volume later hides this marker, and the broker then updates the copies. So if the times have
+    changed, this marker is outdated and no longer overrides the copies.
     """
     loss: str = ""
     """A random id that changes with each restore or repair. It becomes part of the id by which
@@ -62,8 +62,8 @@ class Marker(msgspec.Struct, frozen=True):
     def overrules(self, paths: list[Path]) -> bool:
         """Whether this marker file, in the data directory, overrides its copies at `paths`.
 
-        It does after an operator has accepted a loss of data, until a broker has rewritten the
-        copies.
+        That is the case from the time when an operator accepts a loss of data until a broker has
+        rewritten the copies.
         """
         return self.accepted and self.copies in (None, modification_times(paths))
 
@@ -189,8 +189,8 @@ def record(settings: ServerSettings, config: Path, catalog: str) -> None:
 def _warn_of_one_volume(copy: Path, inner: Path, beside_config: Path) -> None:
     """Warn if the marker file's copy is on the data volume, but the configuration isn't.
 
-    The copy exists to reveal that the data volume is not mounted. In this layout the broker could
-    start without the volume, and the copy would be missing too.
+    The copy's purpose is to reveal that the data volume is not mounted. But in this layout the
+    broker could start without the volume, and would then not see the copy either.
     """
     elsewhere = {Path("/").stat().st_dev, beside_config.parent.stat().st_dev}
     if copy.stat().st_dev == inner.stat().st_dev not in elsewhere:

@@ -58,8 +58,8 @@ class MoveNote(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     interrupted: bool = False
     """Whether the move had begun, and the server has gone back to the former engine."""
     turns: MoveNote | None = None
-    """If this move reverses an unfinished move in the other direction, that earlier move. The
-    earlier move resumes if this one can't begin.
+    """The unfinished move in the opposite direction that this move reverses, if any. That earlier
+    move resumes if this one can't begin.
     """
     not_turned: str = ""
     """Why the last request to reverse this move was refused."""
@@ -76,7 +76,7 @@ class MoveNote(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
     @property
     def has_moved_back(self) -> bool:
-        """Whether this server has taken the cluster's queues into its journal, or has begun to."""
+        """Whether the queues have moved, or are moving, from RabbitMQ to this server's journal."""
         return self.target == "embedded" and self.step in {MoveStep.MOVING, MoveStep.DONE}
 
     @property
@@ -128,7 +128,7 @@ class MoveFile:
             self.write(MoveNote(target=target, turns=found if opposite else None))
 
     def update(self, note: MoveNote) -> None:
-        """Record a move's progress, without overwriting a newer request to reverse the move."""
+        """Record a move's progress, but keep any new request to reverse the move."""
         with self._locked():
             found, note = self.read(), replace(note, turns=None)
             if found is None:
@@ -168,9 +168,10 @@ class MoveFile:
             return True
 
     def abort(self, reason: str) -> None:
-        """Record that the server continues with the former engine.
+        """Record that the server goes on with its former engine instead of moving the queues.
 
-        A move that has begun stays under way, so the next start with its target engine resumes it.
+        A move that has begun still counts as unfinished, and resumes when the server next starts
+        with the move's target engine.
         """
         with self._locked():
             note = self.read()
@@ -182,13 +183,14 @@ class MoveFile:
     def server_starts(self, kind: EngineKind) -> None:
         """Update the recorded move for a server that is starting with the engine `kind`."""
         note = self.read()
-        # Ignore a move that is only requested. The request may have been made after `kind` was read
-        # from the configuration, and the server will handle it once it runs.
+        # Ignore a move that an operator has requested, but that no server has begun to act on. The
+        # request may have been made after `kind` was read from the configuration, and the server
+        # will handle it once it runs.
         if note is None or note.step not in {MoveStep.STOPPING, MoveStep.MOVING}:
             return
         if note.target != kind and not note.interrupted:
             self.abort(f'the server was started with engine.kind = "{kind}"')
-            # If the aborted move was to reverse an earlier move, the file now describes that
+            # If the aborted move was the reversal of an earlier move, the file now describes that
             # earlier move again. So reread the file.
             note = self.read() or note
         if note.target == kind and note.interrupted:
@@ -198,7 +200,8 @@ class MoveFile:
     def _locked(self) -> Iterator[None]:
         """Lock the file against other processes, until the block ends or replaces the file.
 
-        Otherwise the server could write its progress over a request that the command has just made.
+        Both the server and an operator's command write this file. Without the lock, the server
+        could overwrite a new request for a move with its own progress report.
         """
         while True:
             with ExitStack() as stack:

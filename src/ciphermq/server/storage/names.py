@@ -1,4 +1,4 @@
-"""The list of a broker's queues, exchanges and their owners, which outlasts its data directory.
+"""Saves the names and owners of a broker's queues and exchanges, in case its data is lost.
 
 A broker keeps the list outside its data directory, beside the copy of its marker file. When an
 operator accepts a loss of data, the list is copied into the data directory, as the file `RECOVERY`.

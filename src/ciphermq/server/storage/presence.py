@@ -1,8 +1,8 @@
 """Shows whether a server is running, by a lock that ends with the server's process.
 
 A server holds a shared lock on its `storage.directory`, even while it restarts with another engine.
-The kernel releases the lock when the process exits. The file that records a move between engines
-can't show this, because it outlasts a crash.
+The kernel releases the lock when the process exits. A file could not show whether a server is
+running, because it would still be there after a crash.
 """
 
 from __future__ import annotations

@@ -1,7 +1,8 @@
 """Checkpoints on the disk: a start loads the last one, and replays only what came after it.
 
-The file `checkpoint` is a cache like the pages that it names: if anything is wrong with it or with
-one of them, the start ignores the checkpoint, logs why, and reads the whole journal. Its format::
+The file `checkpoint` refers to pages, which hold waiting batches in other files. All of these are
+only a cache. If anything is wrong with the file or with one of its pages, the start ignores the
+checkpoint, logs why, and reads the whole journal. Its format::
 
     8s "CMQCHKP1" | u32 crc of the rest | msgpack: position in the journal, state of the broker
 
@@ -34,14 +35,14 @@ _HEAD: Final = len(_MAGIC) + 4
 _NAME: Final = CHECKPOINT
 _NEW: Final = "checkpoint.tmp"
 _STOP_FRACTION: Final = 8
-"""A stopping broker makes a last checkpoint only if the records since the previous checkpoint are
-at least an eighth of the usual number between two checkpoints. For fewer records, a replay at the
-next start is as quick as making the checkpoint.
+"""A stopping broker makes a last checkpoint only if it has written at least an eighth of the usual
+number of records since the previous one. For fewer records, a replay at the next start is as quick
+as making the checkpoint.
 """
 _START_FACTOR: Final = 16
-"""If a start has replayed this many times the usual number of records between checkpoints, the
-broker makes a checkpoint before it serves clients. Making it adds about a twentieth to the start's
-time.
+"""A start normally replays at most one checkpoint interval of records. If it has replayed this many
+intervals or more, the broker makes a checkpoint before it serves clients. That adds about a
+twentieth to the start's time.
 """
 _MAX_SPARSE_PAGES: Final = 32
 """Waiting batches are stored on disk in pages, many to a file. Each checkpoint moves at most this

@@ -99,14 +99,14 @@ class Segments:
     def batches_in(
         self, segment: int, end: int, batches: Iterator[StoredBatch], *, paged: int = 0
     ) -> list[int]:
-        """Return the sequence numbers of a segment's batches that are in memory.
+        """Return the sequence numbers of the in-memory batches that are stored in a segment.
 
-        `paged` is the number of the segment's other batches, which are in pages on disk.
+        `paged` says how many more batches the segment holds that are not in memory, because they
+        have moved to pages on disk.
 
-        The result includes the batches that have their bytes in the segment. It also includes
-        batches whose bytes were lost to damage, if their last record is before the record number
-        `end`. `batches` is in the order of the log, where the oldest segment comes first, so the
-        search is short.
+        The result also includes batches whose bytes were lost to damage, if their last record is
+        before the record number `end`. `batches` is in the order of the log, where the oldest
+        segment comes first, so the search is short.
         """
         found = [seq for seq, lsn in self._lost.items() if lsn < end]
         left = self._live[segment] - paged + len(found)
@@ -208,11 +208,11 @@ class Compactor:
         _log.debug("dropped a segment", segment=segment)
 
     async def _copy_some(self, segment: int, end: int) -> bool:
-        """Copy some of a segment's needed batches; return False if none is left.
+        """Copy some of the batches that a segment still holds; return False if none is left.
 
-        This copies all such batches that are in memory or, if there are none, those of one page on
-        disk. The caller repeats until none is left, because a page may have been read into memory
-        in the meantime.
+        One call copies all of those batches that are in memory. If there are none, it copies those
+        of one page (a run of waiting batches on disk). The caller must call again until none is
+        left, because another page may have been read into memory in the meantime.
         """
         state = self._broker.state
         paged, page = (0, None) if state.pager is None else state.pager.in_segment(segment)

@@ -27,7 +27,7 @@ class DiskSpaceLog:
         self._timer: asyncio.TimerHandle | None = None
 
     def refused(self, batches: int, why: Exception) -> None:
-        """Note that `batches` could not be stored."""
+        """Count `batches` batches that a full disk has refused, and log the first such refusal."""
         self._refused += batches
         self.stop()
         if not self.short:

@@ -22,8 +22,8 @@ class Waiter(msgspec.Struct, frozen=True):
     lsn: int
     """The number of the journal record to wait for."""
     seq: int
-    """The sequence number of the batch that this waiter belongs to, or 0. If that batch is refused,
-    the future fails.
+    """The sequence number of the batch whose publish is waiting, or 0 for any other waiter. The
+    future fails if a full disk refuses that batch.
     """
     future: asyncio.Future[Any]
     result: Any

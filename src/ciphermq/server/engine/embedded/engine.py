@@ -1,4 +1,4 @@
-"""The embedded engine: connects the broker, which decides, with the journal, which stores.
+"""The embedded engine: connects the broker's state machine with the journal on disk.
 
 The path of a publish, from the call to its confirmation::
 
@@ -319,7 +319,7 @@ class EmbeddedEngine:
         return None if queue is None else state_of(queue, self._broker.state.times)
 
     def oldest_message_ms(self, name: str) -> int:
-        """Return since when a queue's oldest message has waited; 0 if none does."""
+        """Return the time at which a queue's oldest message began to wait, or 0 if it has none."""
         queue = self._broker.state.queues.get(name)
         return 0 if queue is None else ages.oldest_message_ms(queue)
 
@@ -399,8 +399,9 @@ class EmbeddedEngine:
         else:
             self._published += 1
             payload = parse_queue(header.routing_key)
-            # Cache only the first few chunks of a large payload. A payload with more chunks is
-            # read much later, and caching those would evict batches that are about to be read.
+            # Cache only the first few chunks of a large payload. A long upload is not read until it
+            # is complete, so caching all of its chunks would only evict batches that are about to
+            # be read.
             if payload is None or _is_early(payload[1], header.batch_id):
                 self._payloads.keep(seq, sealed)
         stored = store.waiters.wait(self._loop, lsn, seq=seq, result=Published(duplicate, queues))
@@ -701,7 +702,7 @@ class EmbeddedEngine:
 def _is_early(payload: int, batch_id: bytes) -> bool:
     """Whether a chunk is among the first `_EARLY_CHUNKS` of its payload.
 
-    These chunks are worth caching. If the payload has no further chunks, it is soon complete, and a
+    Only these chunks are worth caching. A payload with so few chunks is complete soon, so a
     consumer reads it while the chunks are still in the cache.
     """
     return number_of(payload, int.from_bytes(batch_id, "big")) <= _EARLY_CHUNKS

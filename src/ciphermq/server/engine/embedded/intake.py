@@ -91,7 +91,10 @@ class JournalIntake:
         self._wake()
 
     def hold_payload(self, queue: str) -> None:
-        """Keep a large payload's chunks, because the message that stands for it will follow."""
+        """Keep the large payload in `queue`, because its manifest has yet to move here.
+
+        The manifest is the small message that consumers receive in place of the payload.
+        """
         self._broker.state.payloads.hold(queue)
 
     def release_payload(self, queue: str) -> None:

@@ -85,7 +85,7 @@ class SpaceLender:
         self.journal: Journal | None = None
 
     def __call__(self) -> bool:
-        """Release a little of the journal's reserved disk space; return whether any was."""
+        """Release a little of the journal's reserved disk space; return whether that worked."""
         return self.journal is not None and self.journal.lend_space()
 
 
@@ -136,7 +136,7 @@ class JournalStore:
         self.space = DiskSpaceLog(directory)
         self.acked = 0
         self.dead = 0
-        """Messages dead-lettered since the broker's start; `acked` counts the acknowledged ones."""
+        """The number of messages that were dead-lettered since the broker's start."""
         self.events: list[Event] = []
         self._clock = clock
         self._loop: asyncio.AbstractEventLoop
@@ -256,8 +256,8 @@ class JournalStore:
         """Start writing.
 
         `after_group` is called each time that the journal has written or refused a group of
-        records. Its argument is False if the group contained only batches and compaction's copies
-        of batches.
+        records. Its argument says whether the group had a record that is neither a published batch
+        nor compaction's copy of one.
         """
         self._loop, self._payloads = loop, payloads
         self._after_group, self._on_failure = after_group, on_failure
@@ -295,8 +295,9 @@ class JournalStore:
     def append(self, kind: int, meta: bytes, payload: Sealed | None = None) -> int:
         """Append a record to the log; raise `Unavailable` if the journal has failed.
 
-        An ack is deferred, and written together with the next other record if one comes soon. On
-        its own the ack would need a sync, for which the next batch would have to wait.
+        An ack is held back briefly, in the hope that it can be written together with another
+        record. Written alone, the ack would need a disk sync of its own, and the next batch would
+        have to wait for that sync.
         """
         deferred = kind == RecordKind.ACK and self._defers_acks
         try:

@@ -83,7 +83,10 @@ class OutgoingQueues:
         return queue_of(batch.sender, payload_of_manifest(batch.id))
 
     def has_manifest(self, queue: str) -> bool:
-        """Whether a message that stands for the large payload in `queue` is still here."""
+        """Whether this engine still has a manifest of the large payload that `queue` stores.
+
+        A manifest is the small message that consumers receive in place of the payload.
+        """
         return self._broker.state.payloads.has_manifest(queue)
 
     def remove_payload(self, queue: str) -> None:
@@ -117,7 +120,7 @@ class OutgoingQueues:
         return sum(queue.parked_messages for queue in queues) - self.kept.total()
 
     def take(self, queue: str, batches: int, size: int) -> list[QueueEntry]:
-        """Return a queue's oldest batches, at most `batches` and about `size` bytes."""
+        """Take a queue's oldest batches, up to `batches` of them and about `size` bytes in all."""
         parked = self._broker.state.queue(queue).parked_messages
         found = self._broker.take_out(queue, batches, size)
         self._count_kept(queue, self._broker.state.queue(queue).parked_messages - parked)

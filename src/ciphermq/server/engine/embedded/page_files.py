@@ -184,7 +184,7 @@ class PageFiles:
         return fd
 
     def free(self, ref: PageRef) -> None:
-        """Note that a page is not needed any more, except by checkpoints."""
+        """Note that the broker no longer needs a page. A checkpoint may still need it."""
         self._live[ref[0]] -= ref[2]
         if ref[:2] in self._unwritten:
             self._freed.append(ref[:2])

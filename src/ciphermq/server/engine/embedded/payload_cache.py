@@ -42,7 +42,10 @@ _U32: Final = 0xFFFFFFFF
 
 
 def pack_place(location: Location) -> int:
-    """Pack a batch's journal location into one number, without the length (the batch's size)."""
+    """Pack a batch's journal location into one number.
+
+    The location's length is left out, because it equals the batch's size.
+    """
     segment, offset, _, crc = location
     return segment << _SEGMENT_SHIFT | offset << _OFFSET_SHIFT | crc
 
