@@ -4,12 +4,12 @@ An empty broker would give each name to the first client that declares it, and w
 that their receivers don't exist. So for `RECOVERY_PERIOD` the broker expects (*awaits*) the names
 on its last saved list to be declared again (`ciphermq.server.storage.names`). Such a name may be
 declared only by its former owner, an administrator, or a client with an access rule for it. An
-inbox comes back only when its key record is registered again. Whoever needs a name meanwhile gets
-`Unavailable`, which clients of every version retry.
+inbox comes back only when its key record is registered again. Meanwhile, a client that uses one of
+the missing queues or exchanges gets `Unavailable`, which clients of every version retry.
 
-The list may be lost, too. Then the broker falls back on two things: it protects the names that the
-access rules mention, and when a client registers its key record, the broker deletes any plain queue
-that has taken the name of that client's inbox.
+The list may be lost, too. The broker then has two weaker protections. It reserves the names that
+the access rules mention. And when a client registers its key record, the broker deletes any plain
+queue that has taken the name of that client's inbox.
 """
 
 from __future__ import annotations
@@ -39,8 +39,8 @@ RECOVERY_PERIOD: Final = 30 * limits.DAY  # limit
 """How long a broker that has lost its data reserves the names of its former queues and exchanges
 for their owners.
 
-A group's key record is valid for the same time, so its owner must connect within this period
-anyway.
+The key record of a group of clients is valid for the same time, so the group's owner has to connect
+within this period anyway.
 """
 
 UNKNOWN_NAME_WAIT: Final = 3600  # limit
@@ -117,7 +117,10 @@ class LostNames:
         self.store_id = self.store_id.partition("+")[0] + self._suffix
 
     def _recovery(self, seconds: int = RECOVERY_PERIOD) -> NameList | None:
-        """Return the reserved names if data was lost less than `seconds` ago, or else None."""
+        """Return the names that are reserved after a loss of data, or None if there was no loss.
+
+        The result is also None once the broker has been recovering for `seconds`.
+        """
         awaited = self._awaited
         if awaited is None or not awaited.since_ms:
             return awaited
@@ -186,7 +189,7 @@ class LostNames:
             )
 
     async def make_way(self, name: str) -> None:
-        """Delete an ordinary queue that has taken the inbox name of a registering client or group.
+        """Free `name` for the inbox of a client or group, by deleting any ordinary queue so named.
 
         Such a queue can only exist if the broker has lost both its data and its list of names. With
         the list, the broker would have refused to declare that queue.
@@ -290,9 +293,9 @@ class LostNames:
                         await in_thread(write_names, places, names)
                     written[index] = names
                 except OSError as error:
-                    # Don't warn if none of the directories is writable. The broker tries to write
-                    # another file there (the copy of its marker file), and has already warned about
-                    # that.
+                    # Don't warn if none of the directories is writable. The broker writes the copy
+                    # of its marker file (see `storage.marker`) to the same directories, and has
+                    # already warned that this failed.
                     if not failed and error.errno not in (errno.EROFS, errno.EACCES, errno.ENOENT):
                         _log.warning(
                             "the list of queues and exchanges can't be written", reason=str(error)

@@ -55,7 +55,7 @@ async def set_strict(proxy: ControlledProxy, call: ParsedCommand) -> None:
 
     A mistyped name or a failed command then can't let messages through unencrypted. With STRICT,
     SIGNED in a consume rule also implies REQUIRED. Without STRICT, a proxy that has an identity
-    forwards such sessions and messages, and logs a warning.
+    forwards the sessions and messages that have no rule, and logs a warning.
     """
     await proxy.change(changes.SetSealingStrict("ON" in call.keywords))
 
@@ -89,9 +89,9 @@ async def set_publish_rule(proxy: ControlledProxy, call: ParsedCommand) -> None:
 
     In `exchange`, `*` matches any characters, and `""` is the default exchange. In `routing_key`,
     `*` matches one word and `#` any number of words. The first rule that matches counts, and BEFORE
-    puts this rule in front of another. Without TO, messages are sent unencrypted; with STRICT, the
-    rule must then say PLAIN. In a virtual host that has rules, a message that matches none is
-    refused.
+    puts this rule in front of another. A rule without TO has no receivers, and its messages are
+    sent unencrypted. After SEAL STRICT ON, such a rule must confirm this with PLAIN. In a virtual
+    host that has rules, a message that matches none is refused.
     """
     new = PublishRule(
         name=call["rule"],
@@ -177,7 +177,8 @@ async def delete_consume_rule(proxy: ControlledProxy, call: ParsedCommand) -> No
 async def stop_sealing(proxy: ControlledProxy, call: ParsedCommand) -> None:
     """Delete a virtual host's rules, and send its messages as they are from now on.
 
-    If you only delete the rules one by one, the proxy refuses all publishes in that virtual host.
+    Deleting the rules one by one doesn't have this effect: the proxy then refuses all publishes in
+    that virtual host.
     """
     await proxy.change(changes.StopSealing(call["vhost"]))
 
@@ -186,7 +187,8 @@ async def stop_sealing(proxy: ControlledProxy, call: ParsedCommand) -> None:
 async def set_client(proxy: ControlledProxy, call: ParsedCommand) -> None:
     """Let clients with this certificate's name use a virtual host with rules from other machines.
 
-    Clients without such a certificate can use that virtual host only from the proxy's own machine.
+    By default, a virtual host that has encryption rules can be used only from the proxy's own
+    machine. ADD also admits clients on other machines, if their certificate has this common name.
     """
     allowed = "ADD" in call.keywords
     if not allowed:
@@ -205,8 +207,8 @@ async def set_header(proxy: ControlledProxy, call: ParsedCommand) -> None:
 def _check_listed(proxy: ControlledProxy, name: str, listed: tuple[str, ...]) -> None:
     """Report an attempt to delete a `name` that is not in `listed`.
 
-    That is an error in strict mode, and otherwise a warning. The name is probably mistyped, so the
-    permission that the operator meant to remove is still in force.
+    That is an error in strict mode, and otherwise a warning. It must not pass silently: the name is
+    probably mistyped, and then the permission that the operator meant to remove is still in force.
     """
     if name in listed:
         return
