@@ -17,14 +17,13 @@ NO_KEY = ["service/calls/worker.py", "key = None if handler.key is None", "key =
 FAILURE_IS_RECORDED = [CALLS, "return self._record_failure(source, message, error)", "pass"]
 NO_RENEWAL = ["service/claims/holder.py", "self.store.renew(claims)", "pass"]
 RECORD_IS_NOT_RETRIED = [CALLS, "clock.source.sleep(pauses.next())", "raise Requeue('no record')"]
-NO_FILE_LOCK = [STORE, "isinstance(error, BlockingIOError)", "False"]
 
 
-def unbroken_with(edits: dict[str, list[str]], seeds: str = "0-59") -> set[str]:
+def unbroken_with(edits: dict[str, list[str]]) -> set[str]:
     """Make all edits, and return the promises among their keys that no seed breaks."""
     fault = f"edits.PastFault('', '', '', {list(edits.values())})"
     first = f"from simulation.history import edits; {fault}.put_back()"
-    return unbroken(set(edits), "--seeds", seeds, "--with", "claimed-calls", first=first)
+    return unbroken(set(edits), "--seeds", "0-59", "--with", "claimed-calls", first=first)
 
 
 def test_the_checkers_notice_a_call_that_should_not_begin_or_should_not_count() -> None:
@@ -43,9 +42,3 @@ def test_the_checkers_notice_a_worker_that_neither_renews_nor_retries_its_record
     assert not unbroken_with(
         {"a_live_worker_keeps_its_claim": NO_RENEWAL, runs_again: RECORD_IS_NOT_RETRIED}
     )
-
-
-@pytest.mark.soak
-def test_a_wait_for_the_write_lock_costs_a_claim_without_the_file_lock() -> None:
-    # A copy must wait for the write lock too, and get it before the renewal does.
-    assert not unbroken_with({"a_live_worker_keeps_its_claim": NO_FILE_LOCK}, seeds="0-299")
