@@ -42,8 +42,8 @@ async def as_in_async_request(call: Awaitable[T]) -> T:
         try:
             return await call
         finally:
-            # asgiref starts a thread for the ORM only if the call has made a query. If there is no
-            # such thread, there are no connections to close.
+            # asgiref starts its thread only when the call first runs synchronous code, such as an
+            # ORM query. If there is no such thread, there are no connections to close.
             if context in asgiref.SyncToAsync.context_to_thread_executor:
                 await asgiref.sync_to_async(close_all)()
 

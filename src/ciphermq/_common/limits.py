@@ -401,8 +401,8 @@ SEND_BATCH: Final = COMMON_PLAINTEXT - MAX_PROPERTIES
 """The size up to which a sender fills a batch, if enough messages are waiting.
 
 This is the largest size that leaves space for a CRL that travels with the batch. Large batches are
-cheaper, because each batch needs its own key, signature and disk sync. With batches of half this
-size, the sender, the broker and the receiver would do a fifth more work.
+cheaper, because each batch needs its own key and signature, and must wait for a disk sync. With
+batches of half this size, the sender, the broker and the receiver would do a fifth more work.
 """
 
 PREFETCH_BYTES: Final = 32 * MIB

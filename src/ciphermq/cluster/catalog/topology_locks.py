@@ -1,8 +1,8 @@
 """Locks the PostgreSQL row of a queue, exchange or binding while RabbitMQ is being changed.
 
-The locks keep one server from recreating in RabbitMQ what another server is deleting. A server
-declares an object in RabbitMQ while it holds the lock on the object's row. That is safe with both
-ways of deleting:
+The locks keep one server from recreating in RabbitMQ what another server is deleting. When a server
+repairs an object in RabbitMQ, it declares the object while it holds the lock on the object's row. A
+declaration that a client asks for takes no such lock. A repair is safe with both ways of deleting:
 
 - A queue is deleted in RabbitMQ under the same lock, so the deletion and the declaration can't
   overlap.

@@ -208,8 +208,9 @@ class ConfirmedPublisher:
                 order.refused(number, channel)
                 await asyncio.sleep(_ELECTION_RETRY_DELAY)
             except FAILURES as error:
-                # RabbitMQ has closed the channel, so all of the channel's unconfirmed messages
-                # fail. If our message caused that, raise an error. Otherwise publish it again.
+                # The channel was closed or its connection was lost, so all of the channel's
+                # unconfirmed messages fail. If our message caused that, raise an error. Otherwise
+                # publish it again.
                 outcome.maybe_stored = earlier
                 self._raise_if_cause(str(error), exchange)
                 self._check_size(body)

@@ -46,9 +46,9 @@ _REQUEUE_GROUP: Final = 16
 """How many messages are requeued at once. RabbitMQ doesn't keep the order if more than 32 are
 requeued together."""
 _MAX_REFETCHED: Final = 2 * _MAX_PREFETCH
-"""The most requeued messages that `take_requeued` fetches back from RabbitMQ. This is twice what a
-reader normally prefetches, so any further messages were probably requeued by other consumers, and
-not by this reader.
+"""The most requeued messages that `take_requeued` fetches back from RabbitMQ. This is twice a
+reader's usual maximum prefetch, so any further messages were probably requeued by other consumers,
+and not by this reader.
 """
 _IDLE_TIMEOUT: Final = 20.0
 """Seconds without a delivery after which a reader checks whether its RabbitMQ node still delivers.

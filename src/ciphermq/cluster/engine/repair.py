@@ -89,7 +89,7 @@ class TopologyRepair:
 
     @property
     def refused(self) -> int:
-        """How many recent attempts to recreate a queue or an exchange RabbitMQ has refused."""
+        """The number of queues and exchanges whose repair RabbitMQ has recently refused."""
         return len(self._failures | self._earlier_failures)
 
     async def _run_shared(self, key: Hashable, work: Callable[[], Coroutine[Any, Any, T]]) -> T:

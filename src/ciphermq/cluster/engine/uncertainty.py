@@ -15,8 +15,9 @@ from ciphermq.errors import Refused
 class Uncertainty:
     """A context manager that marks a `Refused` error as "the batch may have been stored".
 
-    The code in the block sets this object's `maybe_stored` whenever the batch may be in a queue. If
-    it is True when the block raises `Refused`, it is copied to the error.
+    This object's `maybe_stored` says whether the batch may be in a queue. The caller passes its
+    first value, and the code in the block may change it. If it is True when the block raises
+    `Refused`, it is copied to the error.
     """
 
     maybe_stored: bool

@@ -79,9 +79,10 @@ class Enrolment(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     def recovers(self, expired_ms: int) -> bool:
         """Return whether the last ``ca renew --recover`` covers a certificate with this expiry.
 
-        That command allows the renewal of all certificates that have expired, or that expire within
-        a day after it has run. The extra day is for clients that could not ask for a renewal
-        because the broker's own certificate had expired. Such a client's certificate may expire
-        before the next scheduled ``ca renew``.
+        That command covers the certificates that have expired, or that expire within a day after it
+        has run. They can then be renewed, but only during the grace period, which the caller
+        checks. The extra day is for clients that could not ask for a renewal because the broker's
+        own certificate had expired. Such a client's certificate may expire before the next
+        scheduled ``ca renew``.
         """
         return expired_ms <= self.recovered_ms + dates.DAY_MS

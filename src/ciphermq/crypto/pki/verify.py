@@ -262,8 +262,8 @@ class ChainVerifier:
     def next_date_ms(self, now_ms: int) -> int:
         """Return the next time after `now_ms` at which a CA or a CRL expires.
 
-        Until that time, a result of `check_signer` stays valid, unless the checked certificate
-        itself expires or a CRL is replaced.
+        Until that time, `check_signer` keeps accepting a certificate that it accepts now, unless
+        the certificate itself expires or a CRL is replaced.
         """
         ends = [dates.to_ms(each.not_valid_after_utc) + _SKEW_MS for each in self.authorities]
         ends += [crl.next_update_ms for crl in self.revocation_lists]

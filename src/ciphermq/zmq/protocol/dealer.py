@@ -196,7 +196,7 @@ class DealerMachine:
 
     @property
     def used(self) -> bool:
-        """Whether the application has used the socket, by sending or by trying to receive."""
+        """Whether the application has sent or tried to receive a message, or one has arrived."""
         return self._used or bool(self.waiting.messages)
 
     @property

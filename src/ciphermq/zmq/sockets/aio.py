@@ -92,7 +92,7 @@ class _LoopSocket:
         self._close_finished: threading.Event | None = None
         """An event for closing the socket when the program exits. The exit handler creates the
         event and asks the event loop's thread to close the socket, and that thread then sets the
-        event. Until then, this is None.
+        event. This is None until the exit handler has created the event.
         """
         self._fault: zmq.ZMQError | None = None
         self._fault_raised = False

@@ -39,9 +39,9 @@ from ciphermq.cluster.engine.tasks import EngineTasks
 from ciphermq.errors import Refused
 
 _SLOW_INTERVALS: Final = 3
-"""A reader is *slow* while it holds an unacked delivery for long enough that RabbitMQ's consumer
-timeout could hit it. After its ack, the reader is still reported to the other servers as slow for
-this many report intervals, because the ack may have reached RabbitMQ too late.
+"""A reader is *slow* once it has held the same unacked delivery for one report interval. After its
+ack, the reader is still reported to the other servers as slow for this many report intervals,
+because the ack may have reached RabbitMQ just after the consumer timeout.
 """
 _POLL_INTERVAL: Final = 0.25
 _POLLS: Final = 20
