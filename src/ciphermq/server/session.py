@@ -88,7 +88,8 @@ class Session:
         self._closing = False
         self._other_clock_ms: int | None = None
         """The client's time minus the broker's monotonic time, if the client's clock disagreed with
-        the time that the broker sent in its HELLO. Otherwise None.
+        the time that the broker sent in its HELLO. This is None if the clocks agreed, and again
+        once the broker's clock has been corrected.
         """
         self.publishing = PublishHandler(
             context, connection, client, self._read_pause, self._close_if_done, self._fail

@@ -192,7 +192,7 @@ class TlsReloader(Reloader):
         try:
             # Write the CRLs that are kept but not in use, such as those dated in the future, to
             # their own file first. One of them may have been in use until now. The cache then has
-            # its only copy, which the next line overwrites.
+            # its only copy, which writing the cache overwrites.
             write_set_aside(self._cache, self._copies, crls)
             crl_file.write(self._cache, crls)
             self._on_disk = crls

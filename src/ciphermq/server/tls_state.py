@@ -82,7 +82,7 @@ class TlsState(NamedTuple):
             self.check_dates(path, now_ms, lists=lists)
 
     def check_dates(self, path: Path, now_ms: int, *, lists: bool = True) -> None:
-        """Raise an error if the clock is wrong, or if a certificate or a CRL has expired.
+        """Raise an error if the clock is wrong, or the server's certificate or a CRL has expired.
 
         No client could connect in these cases. `path` is the certificate's file, for error
         messages. Without `lists`, CRLs are not checked. Raises `ClockWrong`, `CertificateError` or

@@ -16,8 +16,8 @@ from ciphermq.proxy.model import Backend, Configuration, Farm, Target
 from ciphermq.proxy.selectors import PARTITIONS, SELECTORS
 
 PROXY_COMMANDS_APART: Final = 1.0
-"""If a command names a backend or farm that doesn't exist yet, it waits this many seconds for
-another command to add it.
+"""If FARM ADD or FARM PARTITION needs a backend or farm that doesn't exist yet, the command waits
+this many seconds for another command to add it.
 
 A script may start its commands together, so they can arrive in any order.
 """

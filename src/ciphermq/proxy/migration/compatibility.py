@@ -81,9 +81,9 @@ def fit(wanted: Definitions, changes: Changes) -> Definitions:
             if instead is None:
                 known.pop(name, None)
             elif former is None or (
-                # Apply the replacement that an earlier attempt has recorded, unless the source's
-                # definition has changed since. For example, a queue that was redeclared with other
-                # properties keeps its new definition.
+                # Apply the recorded replacement only if the source still has the definition. A
+                # queue may also have been redeclared with other properties since the replacement
+                # was recorded, and then keeps its new definition.
                 name in known and not (kind == "queues" and difference(former, known[name]))
             ):
                 known[name] = instead

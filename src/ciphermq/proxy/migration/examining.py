@@ -30,10 +30,10 @@ from ciphermq.proxy.migration.message import MovedMessage
 from ciphermq.proxy.migration.scratch import NO_QUEUE, scratch
 
 _CONNECTIONS_PER_QUEUE = 3
-"""The connections that are needed to move one queue.
+"""The connections that each broker must allow for moving one queue.
 
-One connection consumes from the source. Another publishes to the target, or makes room there if the
-queue is full. The third counts messages.
+At the target, one connection publishes, and a second one makes room if the queue is full. At the
+source, one consumes. At both brokers, a further connection counts messages.
 """
 _LATE = 8.0
 _POLL_INTERVAL = 0.5
@@ -182,9 +182,9 @@ async def try_out(
 ) -> TrialResult:
     """Test the `missing` definitions in a scratch virtual host at the target.
 
-    If several definitions have the same settings, only one of them is created. With `large`, also
-    find the target's maximum message size. Raises `TransportError` if the target can't be reached
-    over AMQP.
+    Of the queues with the same settings, only one is created. The same goes for exchanges with the
+    same type and argument names. With `large`, also find the target's maximum message size. Raises
+    `TransportError` if the target can't be reached over AMQP.
     """
     found = TrialResult()
     async with scratch(target, vhost, like) as name:

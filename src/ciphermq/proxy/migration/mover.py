@@ -112,8 +112,8 @@ class Mover:
     async def proceed(self) -> int:
         """Do all remaining steps; return how many messages were moved.
 
-        If the move fails, this raises `MoveRefused` if the vhost is still complete at the source,
-        and `MoveStopped` if its messages are split between the two brokers.
+        Raises `MoveRefused` if the move fails before it has begun to move messages. A later failure
+        raises `MoveStopped`, and the messages may then be split between the two brokers.
         """
         return await self._run_with_recovery(self._to_the_end)
 

@@ -281,7 +281,7 @@ class QueueDrain:
     async def _ready(self, name: str) -> int:
         """Return how many messages are ready at the source.
 
-        Reading from the source is paused while too many messages are unconfirmed, and the answer
+        Reading from the source is paused while too many bytes are unconfirmed, and the answer
         can't arrive then. Messages that the target has refused could keep reading paused for ever.
         So this method also deals with refused messages while it waits. If the caller is cancelled,
         the request stays pending for `_stop` to finish or cancel.

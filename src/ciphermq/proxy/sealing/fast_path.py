@@ -35,7 +35,7 @@ _TAG: Final = 9
 """The size of a delivery tag plus the byte with the `redelivered` bit."""
 _NONCE: Final = 12
 _LEAST_SEALED: Final = _NONCE + 16
-"""The least that encryption adds to a message: the nonce and the authentication tag."""
+"""The least that follows the head of a sealed body: the nonce and the authentication tag."""
 _NUMBER: Final = 16
 """The length of a message's sequence number in hexadecimal digits. It ends the message's id."""
 

@@ -1,8 +1,9 @@
 """Handles a client from its connection until its session is open: the handshake and the wait.
 
 A PROXY header comes first if the listener requires one, then TLS, then AMQP, where the proxy acts
-as a broker. No broker is contacted during the handshake. So a silent or hostile client costs the
-proxy only a socket and a small object, and costs the brokers nothing.
+as a broker. The client gets no connection to a broker until it has sent Open. So a silent or
+hostile client costs the proxy only a socket and a small object. The brokers notice a handshake only
+if the proxy still has to ask them for their version (see `Greeting.probe`).
 
 If the C modules are compiled, `_answers.c` sends Start and Tune to a client without TLS that sends
 the expected frames. `ClientHandshake.catch_up` then takes over.

@@ -71,7 +71,7 @@ class Published(msgspec.Struct, frozen=True):
 
 
 class Delivery(msgspec.Struct, frozen=True):
-    """A batch delivered to a consumer. It stays unacked until all its messages are settled."""
+    """A batch delivered to a consumer. It is unacked until each message in `live` is settled."""
 
     consumer: int
     """The consumer's number, or 0 for a fetch."""

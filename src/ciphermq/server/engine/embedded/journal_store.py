@@ -256,8 +256,8 @@ class JournalStore:
         """Start writing.
 
         `after_group` is called each time that the journal has written or refused a group of
-        records. Its argument says whether the group had a record that is neither a published batch
-        nor compaction's copy of one.
+        records. Its argument is False if the group was written, and contained only published
+        batches and compaction's copies of batches.
         """
         self._loop, self._payloads = loop, payloads
         self._after_group, self._on_failure = after_group, on_failure
