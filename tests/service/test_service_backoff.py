@@ -168,6 +168,12 @@ def failing_service(calls, is_failing, **options):
     return service
 
 
+def test_the_log_says_when_a_failed_message_is_retried(file, broker, shop, caplog):
+    broker.run(failing_service([], lambda order: True), database=file)
+    place(shop, 1)
+    until(lambda: f"failures=1 retry_in_seconds={HOUR}" in caplog.text)
+
+
 @pytest.mark.extended
 @pytest.mark.parametrize(
     "options", [{}, {"key": lambda order: order.id}, {"batch": 8}], ids=["plain", "key", "batch"]

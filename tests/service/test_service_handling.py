@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import logging
 import sqlite3
 import sys
@@ -66,6 +67,36 @@ def test_a_handlers_mistake_fails_only_its_message(mistake, file, broker, shop):
     broker.wait_until_idle(allow_errors=True)
     assert invoices(service) == [2]
     assert [shop.state(each).status for each in ids] == ["rejected", "done"]
+
+
+async def await_a_cancelled_task():
+    task = asyncio.create_task(asyncio.Event().wait())
+    task.cancel()
+    await task
+
+
+@pytest.mark.parametrize("transaction", [True, False])
+def test_a_plain_handlers_cancelled_error_fails_only_its_message(transaction, file, broker, shop):
+    service = billing_service()
+
+    @service.handler(senders="shop", transaction=transaction)
+    def handle(order: Order, _db_or_message):
+        if order.id == 1:
+            asyncio.run(await_a_cancelled_task())
+
+    broker.run(service, database=file)
+    ids = place(shop, 1, 2)
+    with pytest.raises(RuntimeError, match="cancelled"):
+        broker.wait_until_idle()
+    broker.wait_until_idle(allow_errors=True)
+    assert [shop.state(each).status for each in ids] == ["rejected", "done"]
+
+
+def test_a_cancelled_error_at_the_start_is_no_clean_stop(file, broker):
+    service = billing_service()
+    service.on_start(lambda db: asyncio.run(await_a_cancelled_task()))
+    with pytest.raises(RuntimeError, match="CancelledError"):
+        broker.run(service, database=file)
 
 
 def test_requeues_use_up_no_attempts(file, broker, shop):

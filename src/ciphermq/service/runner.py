@@ -154,6 +154,14 @@ class ServiceRunner:
 
     def _part_ended(self, task: asyncio.Task[None]) -> None:
         error = None if task.cancelled() else task.exception()
+        # The application's code, such as an `on_start` function, can raise `CancelledError` in a
+        # task that nobody has cancelled. That must not look like a clean stop.
+        if task.cancelled() and not task.cancelling() and not self._ending.is_set():
+            try:
+                task.result()
+            except asyncio.CancelledError as cause:
+                error = RuntimeError("code that the service has called raised `CancelledError`")
+                error.__cause__ = cause
         # A temporary error during shutdown is not a failure: whatever the outage has left
         # unfinished is still in the queue or in the Outbox.
         if not (self._ending.is_set() and isinstance(error, Exception) and is_temporary(error)):

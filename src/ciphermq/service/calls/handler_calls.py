@@ -318,6 +318,10 @@ class HandlerCaller(Settler):
                 result = self._invoke(payload, db, message)
             except SystemExit as error:
                 raise _exit_refused() from error
+            # Nothing can cancel a plain handler, so this error comes from the handler's own use of
+            # asyncio, as in `asyncio.run`. If it got through, it would end the service.
+            except asyncio.CancelledError as error:
+                raise RuntimeError("the handler ran something that was cancelled") from error
             check_not_coroutine(self._handler.function, result)
             _before_commit(message, result)
 
@@ -425,9 +429,13 @@ class HandlerCaller(Settler):
             max_tries = source.max_tries.now()
         history = self._history(message, max_tries)
         is_rejected = False
+        retry: dict[str, float] = {}
         try:
             with self._pausing_in_outages():
                 outcome = self._database.update_history(history.end(requested))
+                if requested.action is Disposition.NACK and outcome.delay is not None:
+                    retry["failures"] = history.earlier_failures + 1
+                    retry["retry_in_seconds"] = round(outcome.delay, 1)
                 outcome = self._confirm_rejection(source, message, outcome, error)
                 is_rejected = outcome.action is Disposition.REJECT
                 return outcome
@@ -437,7 +445,7 @@ class HandlerCaller(Settler):
                 # Error trackers report log records of level ERROR. They should get only a message's
                 # first failure, so the retries are logged as warnings.
                 log = _log.warning if history.earlier_failures else _log.error
-                log("a handler failed", **self._names(message), exc_info=error)
+                log("a handler failed", **self._names(message), **retry, exc_info=error)
 
     def _end_uncounted(self, message: Message) -> None:
         if may_have_history(message):
