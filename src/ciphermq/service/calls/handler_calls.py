@@ -54,8 +54,9 @@ from ciphermq.service.typed.decoding import describe_invalid
 from ciphermq.service.unawaited import requiring_await
 
 _REDELIVERY_TIME: Final = 2.0
-"""When a pause for an outage ends, the message that caused it is redelivered within this many
-seconds, unless another replica has taken it. The handler counts as paused for that long too.
+"""Seconds for which a handler still counts as paused after its pause for a database outage has
+ended. This is the time allowed for the broker to redeliver the message whose call met the outage.
+That redelivery may never come, because another replica may have taken the message.
 """
 
 _NO_SPAN: Final = nullcontext()
@@ -64,7 +65,9 @@ _log = get_logger("client")
 
 
 class CallSource(NamedTuple):
-    """The Inbox and the queue's limit on attempts, which all calls of one receiver use."""
+    """What all handler calls of one receiver share: the Inbox, and the queue's limit on delivery
+    attempts.
+    """
 
     inbox: InboxBase
     max_tries: QueueLimit
@@ -115,7 +118,8 @@ class HandlerCaller(Settler):
         has_history = may_have_history(message)
         # 1. Wait until the service's limit on concurrent calls allows this one.
         with CallSlot(self.admission, call):
-            # 2. A message that has been delivered before may have no attempt left.
+            # 2. If the message may have been delivered before, record this attempt. The handler is
+            # not called if, for example, the message has used up its attempts.
             if has_history and (instead := self._record_start(source, message)) is not None:
                 return instead
             try:
@@ -169,11 +173,12 @@ class HandlerCaller(Settler):
     # --- a call that can't be made --------------------------------------------------------------
 
     def dispatch(self, source: CallSource, call: HandlerCall) -> Settlement:
-        """Run `call` for the receiver's worker, and deal with a missing connection or an outage.
+        """Make a handler call for the receiver, and deal with a missing connection or an outage.
 
-        A call that gets no connection is repeated as long as other calls have connections that it
-        can wait for. Otherwise the database is unavailable. We then try a new login, whose result
-        decides whether the handler pauses or the service ends.
+        If the call gets no database connection while other calls hold some, it waits for one of
+        those and is repeated. If there is none to wait for, the database counts as unavailable. We
+        then try a new login: the service ends if that login shows that waiting won't help, and
+        otherwise the handler pauses.
         """
         self._describe(call)
         call.thread = threading.get_ident()
@@ -247,7 +252,9 @@ class HandlerCaller(Settler):
         return found
 
     def returned(self, message: Message, result: object) -> Settlement:
-        """Return `result`, which is the settlement that `dispatch` has returned."""
+        """See `Settler.returned`. Here `result` comes from `dispatch`, and so is already the
+        message's settlement.
+        """
         return cast("Settlement", result)
 
     def timed_out(self, call: HandlerCall) -> Settlement:
@@ -279,9 +286,10 @@ class HandlerCaller(Settler):
         return max(call.timeout_start, debugger.resumed_at())
 
     def longest_pause(self) -> float:
-        """Return the upper limit, in seconds, for the handler's pause. During a database outage,
-        the limit is the same as between reconnects to the broker, so that work resumes soon after
-        the outage.
+        """Return the longest time, in seconds, for which the handler may pause after an outage.
+
+        If the outage is the database's, we use the longest wait between reconnects to the broker,
+        so that work resumes soon after the database is back. Other pauses get no limit here.
         """
         return limits.RECONNECT_BACKOFF_MAX if self._database_failed else math.inf
 
@@ -290,7 +298,9 @@ class HandlerCaller(Settler):
         self._paused_until = until
 
     def _may_be_last(self, message: Message) -> bool:
-        return False  # the service counts attempts itself, and logs the rejection
+        # The base class uses this method to guess whether the broker is about to give up on the
+        # message. A service needs no guess: it counts attempts and logs rejections itself.
+        return False
 
     # --- inside the transaction -----------------------------------------------------------------
 
@@ -358,9 +368,10 @@ class HandlerCaller(Settler):
         not be called."""
         database = self._database
         with self._pausing_in_outages():
-            # If the message is not a redelivery, its sender has resent it. After a broker has lost
-            # its data, senders resend a whole backlog. To avoid a write for each of those messages,
-            # we record this attempt only if the message already has recorded attempts.
+            # We get here for a redelivery, or for a message that its sender has resent. After a
+            # broker has lost its data, senders resend a whole backlog. To avoid a write for each of
+            # those messages, we record a resent message's attempt only if earlier attempts are on
+            # record.
             if not (
                 message.redelivered or database.update_history(self._history(message).exists())
             ):
@@ -416,9 +427,10 @@ class HandlerCaller(Settler):
     def _end_counted(
         self, source: CallSource, message: HandlerMessage, error: Exception | None
     ) -> Settlement:
-        """Record a call that has ended without a commit and counts as a delivery attempt, and
-        return the message's settlement. `error` is None if the handler has not raised, but the
-        message was nacked, released or rejected during the call.
+        """Record a failed delivery attempt, and return the message's settlement.
+
+        The call has ended without a commit. `error` is what the handler has raised, or None if the
+        call ended because the message was nacked, released or rejected.
         """
         if error is not None:
             self._on_error(error, message)
@@ -449,8 +461,8 @@ class HandlerCaller(Settler):
 
     def _end_uncounted(self, message: Message) -> None:
         if may_have_history(message):
-            # This write takes back the attempt that `_record_start` has counted. If it fails, the
-            # message's next call corrects the count when it ends.
+            # `_record_start` may have counted this call as an attempt, so undo that. If this write
+            # fails, the count is corrected when the message's next call ends.
             with suppress(InboxError):
                 self._database.update_history(self._history(message).end(settlements.release()))
 
@@ -468,10 +480,11 @@ class HandlerCaller(Settler):
         outcome: Settlement,
         error: Exception | None = None,
     ) -> Settlement:
-        """Return `outcome`, and count and log it if it is a rejection.
+        """Return the settlement to apply for a message, which is normally `outcome`.
 
-        But before a rejection, ask the Inbox whether the message is done after all, and return an
-        ack if so. A commit may have succeeded although its answer was lost or came too late.
+        If `outcome` is a rejection, first ask the Inbox whether the message is done after all, and
+        return an ack if so. An earlier commit may have succeeded although the database's answer was
+        lost or came too late. Otherwise count and log the rejection.
         """
         if outcome.action is not Disposition.REJECT:
             return outcome
