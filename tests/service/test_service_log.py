@@ -34,6 +34,11 @@ def bill(order: dict, db):
     look_up_price()
 """
 
+RICH = """
+import rich.console, rich.logging
+console = rich.console.Console(width=500)
+logging.basicConfig(handlers=[rich.logging.RichHandler(console=console)])
+"""
 DICT_CONFIG = """logging.config.dictConfig({
     "version": 1, "handlers": {"all": {"class": "logging.StreamHandler"}},
     "root": {"handlers": ["all"], "level": "INFO"}, "loggers": {"billing": {}}})"""
@@ -46,8 +51,9 @@ DICT_CONFIG = """logging.config.dictConfig({
         ("logging.basicConfig(format='own: %(message)s')", "", "own: billing order 1"),
         ("", "logging.basicConfig(format='late: %(message)s')", "late: billing order 1"),
         (DICT_CONFIG, "", "\nbilling order 1"),
+        (RICH, "", "billing order 1"),
     ],
-    ids=["none", "basicConfig", "late", "dictConfig"],
+    ids=["none", "basicConfig", "late", "dictConfig", "rich"],
 )
 def test_the_log_has_the_traceback_and_the_applications_lines_once(
     set_up, in_handler, line, tmp_path, broker, shop

@@ -21,7 +21,7 @@ def logging_to_stderr() -> Iterator[None]:
         # This is checked for each record, because an application may set up its logging at any
         # time.
         others = {*logger.handlers, *(logging.root.handlers if logger.propagate else ())}
-        streams = [getattr(each, "stream", None) for each in others - {handler}]
+        streams = [_stream_of(each) for each in others - {handler}]
         return sys.stderr not in streams and sys.stdout not in streams
 
     _enable_loggers()
@@ -69,6 +69,12 @@ def log_service_failure(error: Exception) -> None:
         get_logger("client").error("the service has failed", exc_info=error)
     finally:
         logger.removeHandler(handler)
+
+
+def _stream_of(handler: logging.Handler) -> object:
+    """Return the stream to which a standard handler or a `RichHandler` writes, or else None."""
+    console = getattr(handler, "console", None)
+    return getattr(handler, "stream", None) or getattr(console, "file", None)
 
 
 def _enable_loggers() -> None:
