@@ -131,9 +131,9 @@ class GroupLog:
     def remove(self, group: str) -> None:
         """Remove a group's record and its state.
 
-        If the broker has not confirmed the record, the state is kept. The state is then the only
-        place that has the record's version, and a later group of the same name must begin with a
-        higher version.
+        If the broker has not confirmed the record, the state is kept. The state may then be the
+        only place that has the record's version, and a later group of the same name must begin with
+        a higher version.
         """
         self._identity.groups.remove(group)
         if not self._read_state(group).pending:

@@ -65,7 +65,8 @@ class SqliteStore:
 
         `claim` is called with the file's path before any table is changed, and may raise. Set
         `joins` to let the tables be created inside a transaction that is already open on the
-        connection.
+        connection. A rollback would remove tables that were created that way, so a store that may
+        have created them must be used only for that transaction.
         """
         _check_place(where, name)
         self._name = name

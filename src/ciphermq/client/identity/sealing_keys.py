@@ -147,8 +147,9 @@ class SealingKeys:
         An identity with a rotation schedule also searches the keys of future days, because a copy
         of it whose clock was ahead may have registered one.
 
-        `made_ms` is the date on the data that was encrypted to the key, if known. It guides that
-        search, because it shows how far the other clock was ahead.
+        `made_ms` is the date on the data that was encrypted to the key. It limits that search to
+        the keys that may have been in use on that date. So pass it only if it shows how far the
+        other clock was ahead.
         """
         self.reload()
         return key_id in self.keyring

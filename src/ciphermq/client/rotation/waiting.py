@@ -1,4 +1,4 @@
-"""Asks the broker for the oldest undelivered message, before a client deletes old keys.
+"""Asks the broker for the oldest message in its queues, before a client deletes old keys.
 
 The key that decrypts that message must be kept. A deleted key can't be brought back, so if the
 broker's answer is incomplete, the client assumes that all of its keys are still needed.

@@ -267,8 +267,9 @@ alone reads the rows of all subscribers.
 
 The application's inserts would queue behind a waiting request for the table lock, so the block
 doesn't wait for that lock. The timeout frees the lock if this process freezes before its commit.
-Every statement also works with the old indexes. So every error here is ignored, even one from an
-event trigger that forbids DDL. A later start tries again.
+Every statement also works with the old indexes. So the block ignores errors, even one from an event
+trigger that forbids DDL. A later start tries again. ``WHEN OTHERS`` doesn't catch a cancellation,
+such as a statement timeout.
 """
 
 

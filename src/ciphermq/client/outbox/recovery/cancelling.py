@@ -169,7 +169,7 @@ def _sent_copies(bases: Sequence[bytes]) -> Operation[list[tuple[bytes, int, Bit
     """Return (id, route, bitmap) for the messages that were sent and may be dead letters.
 
     These are the messages that have no receipt, and the rejected messages that block their ordering
-    keys and whose payloads were not kept.
+    keys, even if their payloads were not kept.
     """
     found = []
     for some in key_order.pages(bases):

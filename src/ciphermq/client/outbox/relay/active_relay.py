@@ -628,8 +628,8 @@ class ActiveRelay:
             return
         database = self._rows.database
         waiting: set[int | None] = {*self.paused.until, *(row.route for row in self.in_flight)}
-        # Without a connection no batches are made, so none is in flight. We then detect the stall
-        # from the waiting rows, and `None` stands for their routes.
+        # Without a connection the relay may be unable to make batches, so there may be none in
+        # flight. We then also look for waiting rows, and `None` stands for their routes.
         if self._parts.client.context.connection.current is None:
             has_rows = query(f"SELECT 1 WHERE {self._rows.keys.has_rows}")
             if await self._in_thread(database.read, has_rows):

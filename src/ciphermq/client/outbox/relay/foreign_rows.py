@@ -36,8 +36,8 @@ def is_foreign(sealed_key: bytes, identity: Identity) -> bool:
         if not identity.keys.is_stored(header.receivers[0].key_id):
             identity.verifier.check_signer(parsed.chain, header.created_ms, now_ms())
     except CipherMQError as error:
-        # `UntrustedSender` itself means that the key was signed under an unknown CA, and so in
-        # another deployment. Its subclasses mean that our own CA issued the certificate.
+        # `UntrustedSender` itself means that the signer's certificate is from an unknown CA, as in
+        # another deployment, or is malformed. Its subclasses mean that our own CA issued it.
         return type(error) is UntrustedSender
     return False
 

@@ -21,9 +21,10 @@ from ciphermq.errors import BatchExpired, CipherMQError, NoReceipt
 # ruff: noqa: S608 - only numbers are put into statements
 
 KEY_PROBES: Final = 8  # limit
-"""If a destination returns no receipts, the relay resends its oldest message once in each
-`resend_after`, as a probe. If the destination has messages with ordering keys, the relay resends up
-to this many further messages too. A receiver that is down gets no more duplicates than these.
+"""If a destination returns no receipts, the relay resends its oldest message as a probe, with the
+usual back-off. If the destination has messages with ordering keys, the relay also resends up to
+this many further messages in each `resend_after`. A receiver that is down gets no more duplicates
+than these.
 """
 
 _OWED: Final = in_index("receipts = 1")
