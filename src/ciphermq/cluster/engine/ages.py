@@ -28,8 +28,8 @@ from ciphermq.server.engine.interface import OldestSealed
 
 _HELD: Final = "held "
 """The prefix of the notice in which a server tells the others how old its unsettled messages are.
-The notice has the server's name and, for each queue in which the server has held a message for some
-seconds, the time since which its oldest message has waited.
+The notice has the server's name and, for each queue, the time since which the oldest message that
+the server holds has waited. A queue is left out unless that wait has lasted some seconds.
 """
 _SHARE_INTERVAL: Final = 5.0
 _SHARED_FOR: Final = 3 * _SHARE_INTERVAL
@@ -38,9 +38,9 @@ repeats it. Otherwise a stopped server's report would count for ever.
 """
 _LONGEST_WAIT: Final = 15.0
 """How many seconds a `SealingSurvey` may wait for earlier surveys before it is skipped. Surveys run
-one at a time, and each asks all servers when their oldest batches were sealed. A server of an
-earlier release never answers, so every survey would take its full timeout. Without this limit, the
-requests of many clients would then pile up.
+one at a time, and each asks all servers when their oldest batches were sealed. A server whose
+release has no such surveys never answers, so every survey would take its full timeout. Without this
+limit, the requests of many clients would then pile up.
 """
 _SUBJECT: Final = "sealed"
 _UNKNOWN: Final = -1

@@ -42,7 +42,7 @@ async def available(work: Awaitable[T]) -> T:
 def _log_failure(reason: str, _when: float) -> None:
     """Log why the database can't be used.
 
-    `_when` numbers the current interval of time. Because of `lru_cache`, the same reason is logged
-    only once in each interval.
+    `_when` numbers the current interval of time. Because of `lru_cache`, a call logs nothing if
+    the previous call had the same reason and was in the same interval.
     """
     _log.error("the database can't be used", reason=reason)

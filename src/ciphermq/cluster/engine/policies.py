@@ -195,8 +195,8 @@ async def read_hazards(
     except ClusterError:  # a slow or failed listing must not hide the hazards already found
         known = {each.identity: each.in_force for each in before}
         return [each._replace(in_force=known.get(each.identity, ())) for each in found]
-    # Leave out RabbitMQ's built-in exchanges. The servers use some of them, but policies have no
-    # effect on those.
+    # Leave out RabbitMQ's built-in exchanges. Clients may use some of them, such as amq.topic. A
+    # policy that affects only those is still reported, but not as being in force.
     exchanges = [each for each in exchanges if each.name and not each.name.startswith("amq.")]
     return [_with_expired(locate(each, queues, exchanges), before, queues) for each in found]
 

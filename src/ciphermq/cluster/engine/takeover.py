@@ -7,9 +7,9 @@ Two things are needed to make a cluster behave like a single broker here:
 * A reader keeps its prefetched batches for a moment after its consumers have stopped. So a new
   consumer gets its credit only when all servers have requeued such batches.
 
-The takeover is best effort, and is not a lock. A server may be cut off from the others, or run an
-earlier release. It then keeps its own consumers running, and delays a new consumer by at most
-`_TIMEOUT`.
+The takeover is best effort, and is not a lock. A server may be cut off from the others, or run a
+release that has no takeovers. It then keeps its own consumers running, and delays a new consumer by
+at most `_TIMEOUT`.
 """
 
 from __future__ import annotations

@@ -66,11 +66,10 @@ class Guarded(Generic[K, V]):
                 self.__holder = None
 
     def kept_at_forks(self) -> Self:
-        """Acquire the lock around each fork, so that a child never starts with the lock held.
+        """Acquire the lock around each fork, so that no other thread holds it at that moment.
 
-        Otherwise another thread could hold the lock at the fork, and nothing in the child would
-        release it. The fork hooks can't be removed, so use this only for maps that live as long as
-        the process.
+        That thread would not exist in the child, so nothing there would release the lock. The fork
+        hooks can't be removed, so use this only for maps that live as long as the process.
 
         Returns:
             This map.

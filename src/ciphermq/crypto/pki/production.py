@@ -49,8 +49,8 @@ def enrol_hosts(authority: CaDirectory, hosts: Iterable[str]) -> None:
 def enrol_client(authority: CaDirectory, name: str) -> None:
     """Switch on automatic renewal for a new client.
 
-    If the client already has an unrevoked certificate, nothing changes, so that the operator's
-    choice for that client is kept.
+    If the client already has a signing certificate and its last one is not revoked, nothing
+    changes, so that the operator's choice for that client is kept.
     """
     if authority.newest(name) is None:
         authority.enrol(

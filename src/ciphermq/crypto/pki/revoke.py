@@ -126,7 +126,8 @@ def revoke(
             store_unrecorded(authority.path, target.issued.certificate)
     is_theft = reason is x509.ReasonFlags.key_compromise
     # If the CA renews certificates automatically, the certificate that the operator names may have
-    # been renewed since. Its renewals have the same key, so revoke all certificates for that key.
+    # been renewed since. Its renewals have the same key, so revoke the holder's other
+    # certificates for that key too, unless the reason is "superseded".
     renews = reason is not x509.ReasonFlags.superseded and (authority.path / ENROLMENT).exists()
     # A scheduled ``ca renew`` can renew one of these certificates at any time until the new CRL is
     # written. So after writing the CRL, look again for certificates to revoke.

@@ -199,10 +199,10 @@ class TlsEndpoint:
         self._chunks: deque[Buffer] = deque()
         self._encrypting: list[Message] = []
         self._sent: deque[tuple[int, int]] = deque()
-        """The groups of application messages that were encrypted together and are not acknowledged
-        yet. Each group is a pair of numbers. The first is how many of the session's ZeroMQ messages
-        the peer must have acknowledged for the group to count as acknowledged. The second is how
-        many application messages the group has.
+        """The groups of application messages that were encrypted together and may not be
+        acknowledged yet. Each group is a pair of numbers. The first is how many of the session's
+        ZeroMQ messages the peer must have acknowledged for the group to count as acknowledged. The
+        second is how many application messages the group has.
         """
         self._bare = session.kind is PacketKind.BARE
         client = session.role is Role.CLIENT

@@ -32,8 +32,8 @@ Above this limit, `send` blocks, as a plain ZeroMQ socket does at its high-water
 """
 
 ZMQ_COALESCE: Final = 64 * KIB
-"""Small messages are collected until they have this many bytes, and then share one TLS write. That
-is the size of four full TLS records.
+"""Small messages wait briefly so that they can share one TLS write. They are sent without further
+waiting once they have this many bytes, the size of four full TLS records.
 """
 
 ZMQ_TAIL_DELAY: Final = 0.001
@@ -45,8 +45,8 @@ receive them before more are read.
 """
 
 ZMQ_INBOX: Final = 65_536
-"""The most received messages that may wait for the application. At this number, the socket is no
-longer read.
+"""A socket stops reading ahead once this many received messages wait for the application. More may
+end up waiting, because one ZeroMQ message can carry many of them.
 """
 
 ZMQ_TICK: Final = 0.25

@@ -55,7 +55,7 @@ _CLIENT_HELLO = 1
 
 MAX_ZMQ_LARGE: Final = 256 * limits.MIB
 """The most bytes that one client's partly received large messages may have, across its sessions.
-When such a message begins to arrive, the router allocates a buffer for its whole declared size.
+A message counts with its whole declared size as soon as it begins to arrive.
 Without this limit, a client that never finishes its messages could take any amount of memory.
 """
 

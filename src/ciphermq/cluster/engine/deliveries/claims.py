@@ -64,8 +64,9 @@ class _Report(msgspec.Struct, frozen=True, omit_defaults=True):
     slow: frozenset[str] = frozenset()
     kept: frozenset[str] = frozenset()
     done: tuple[str, ...] = ()
-    """The batches that the reporting server's clients have settled since its last report, but whose
-    acks didn't reach RabbitMQ because of a consumer timeout. RabbitMQ will redeliver them.
+    """Batches that the reporting server's clients have settled, but whose acks may not have reached
+    RabbitMQ because of a consumer timeout. RabbitMQ may redeliver them. A report has only the
+    batches that the server has recorded since its last report.
     """
     question: int = 0
     """The sequence number of the latest question that the reporting server has asked the others.
@@ -191,7 +192,7 @@ class ServerClaims:
             del self._open[number]
 
     def settled(self, keys: Collection[str]) -> None:
-        """Record batches that clients have settled, but that RabbitMQ will redeliver anyway.
+        """Record batches that clients have settled, but that RabbitMQ may redeliver anyway.
 
         The other servers are told too, so that all of them drop those redeliveries.
         """
