@@ -253,7 +253,7 @@ class ConsumerHandler:
         self._context.access.require(self._client, Action.CONSUME, self._context.queue(queue))
 
     def _is_undecided(self, queue: str) -> bool:
-        """Whether the client is refused a group's queue only because the members can't be read."""
+        """Whether the client is refused a group's queue while its members can't be read."""
         return self._context.keys.members_unknown(queue) and not self._may_consume(queue)
 
     def _may_consume(self, queue: str) -> bool:

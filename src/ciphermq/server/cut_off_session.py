@@ -46,7 +46,7 @@ _FOR_THE_CATALOG: Final = frozenset(
         FrameType.UPDATE,
     }
 )
-"""The frames that need the catalog, but no queue.
+"""The frames that need the catalog.
 
 A server that is cut off from RabbitMQ handles these frames, but still sends the client to another
 server, because the same network fault may make the catalog fail or hang too.

@@ -20,5 +20,6 @@ MAX_V1_BATCH: Final = 20_000
 
 MAX_V1_COMMANDS: Final = 1000
 """Commands of one 1.x connection that wait to be run, and separately those that wait for their
-reply. At this limit, the server stops reading until some are done. 1.x clients send 100 at a time.
+reply. With this many waiting for their reply, the server starts no further command. With this many
+waiting to be run, it stops reading until some are done. 1.x clients send 100 at a time.
 """

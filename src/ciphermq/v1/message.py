@@ -56,8 +56,8 @@ class Dialect(msgspec.Struct, frozen=True):
     cipher: PayloadCipher = PayloadCipher.CHACHA20_POLY1305
     separate_tag: bool = False
     """Whether our messages have their authentication tag in a separate JSON field, as in 1.4.0.
-    Received
-    messages are accepted in either form."""
+    Received messages are accepted in either form.
+    """
 
 
 class V1Message(msgspec.Struct, frozen=True):

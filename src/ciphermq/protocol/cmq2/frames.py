@@ -689,8 +689,9 @@ class RenewalPage(msgspec.Struct, frozen=True):
     last: str = ""
     """The value of `after` that asks for the next page, or empty if this is the last page."""
     answers: tuple[bytes, ...] = ()
-    """The certificates that the CA last published for the holders whose requests are in this page.
-    They are included because a CA that was restored from a backup may no longer have them.
+    """The certificates that the CA last published for each holder that this page covers, whether
+    or not that holder has an open request. They are included because a CA that was restored from a
+    backup may no longer have them.
     """
 
 

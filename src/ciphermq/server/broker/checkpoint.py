@@ -6,10 +6,10 @@ copy-on-write: before a batch changes, the broker passes it to the `Collector`, 
 batch unless it has done so already. Pages (runs of waiting batches that are stored on disk) need no
 such care, because they never change on the disk.
 
-Most batches in memory are *plain*: none of their messages was delivered, and only one queue holds
-them (see the module `pages`). The checkpoint writes these batches to pages of its own. It saves
-each remaining batch as a COPY record, like those that compaction writes, and restores the batch by
-replaying that record.
+Most batches in memory are in only one queue, still have all their messages, and have no delivery
+history (see `Pager.is_whole`). The checkpoint writes these batches to pages of its own, even if
+they are unacked at the moment. It saves each remaining batch as a COPY record, like those that
+compaction writes, and restores the batch by replaying that record.
 """
 
 from __future__ import annotations

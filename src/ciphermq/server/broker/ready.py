@@ -252,10 +252,9 @@ class ReadyQueue(Generic[E, P]):
             entries = self.read(page) if page.entries is None else page.entries
             page.entries = None
             self.remove_page(page)
-            # When this page was written, some entries could not go into it and stayed in `_fresh`.
-            # Their positions may lie between those of the entries that were just read back. So move
-            # those leftover entries to the heap of requeued entries, which `head` merges in by
-            # position.
+            # After a replay, `_fresh` may hold entries that could not go into this page. Their
+            # positions may lie between those of the entries that were just read back. So move those
+            # leftover entries to the heap of requeued entries, which `head` merges in by position.
             while self._fresh and self._fresh[0].pos < page.last:
                 self.put_back(self._fresh.popleft())
             self._fresh.extendleft(reversed(entries))

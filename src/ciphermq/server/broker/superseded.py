@@ -91,10 +91,10 @@ class SupersededConsumers:
         for entry, bits, was_isolated in taken_over if lost else ():
             for before, those in bitmap.by_level(entry.crashes, bits & entry.live).items():
                 # Many consumers can crash before the broker notices the first lost connection, so
-                # one message can have many crashes counted at once. So stop counting once the
-                # message has enough crashes to be suspected as a poison message, unless it was
-                # delivered alone. Otherwise harmless messages would come close to the number of
-                # crashes at which they are dead-lettered.
+                # one message can have many crashes counted at once. Unless the message was
+                # delivered alone, stop counting at one crash above `CRASHES_BEFORE_ISOLATION`,
+                # from which it is delivered alone. Otherwise harmless messages would come close to
+                # the number of crashes at which they are dead-lettered.
                 if was_isolated or before <= CRASHES_BEFORE_ISOLATION:
                     if self._state.observer is not None:
                         self._state.observer.keep(entry.batch)

@@ -3,9 +3,10 @@
 Declaring an existing queue or exchange succeeds if everything but the owner is the same; otherwise
 the error names the differences.
 
-The broker itself creates the queue ``dead.<queue>`` when ``<queue>`` has its first dead letter. A
-client may declare that dead-letter queue earlier, to wait for dead letters, but only with the
-settings that the broker would use. Either way, it belongs to the owner of ``<queue>``.
+The broker itself creates the queue ``dead.<queue>`` when ``<queue>`` has its first dead letter.
+This module also accepts a declaration of that queue, but only with the settings that the broker
+would use. Either way, the queue belongs to the owner of ``<queue>``. A client can't make such a
+declaration, because the server's access check refuses the name.
 """
 
 from __future__ import annotations

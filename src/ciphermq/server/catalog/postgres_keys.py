@@ -115,8 +115,8 @@ class PostgresKeys:
         """Store a record with a higher version than the stored one."""
         while not await self._write(schema.PUT_KEY, client, version, record):
             if (row := await self._row(client)) is None or row[0] < version:
-                # The write was refused because the database had a newer row, but that row is gone
-                # now. A database failover has lost it, so try again.
+                # The write was refused because the database had a row with this version or a higher
+                # one, but that row is gone now. A database failover has lost it, so try again.
                 continue
             stored, sealed = row
             if stored == version:

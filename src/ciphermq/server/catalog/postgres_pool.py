@@ -51,9 +51,9 @@ _BROKEN: Final = (
 )
 """Errors which mean that one connection is broken. A new connection may still work."""
 
-# Settings for our database sessions. Every statement of the catalog selects at most a few thousand
-# rows by key, and passes the keys as arrays. The planner has poor estimates for arrays, and would
-# sometimes scan a whole table to find those rows. So we turn off the plans that scan.
+# Settings for our database sessions. The catalog's frequent statements select at most a few
+# thousand rows by key, and many pass the keys as arrays. The planner has poor estimates for arrays,
+# and would sometimes scan a whole table to find those rows. So we turn off the plans that scan.
 _SESSION: Final = {
     "enable_seqscan": "off",
     "enable_hashjoin": "off",

@@ -394,9 +394,10 @@ class ServerSettings(BaseSettings):
     def makes_at_rest_key(self) -> bool:
         """Whether the server creates its at-rest key if that is missing.
 
-        The at-rest key encrypts the catalog, and `ciphermq init` normally creates it. A
-        configuration file of CipherMQ 1.x must work without that command. So the server creates the
-        key itself for such a file, unless the file has an ``aes_key`` to derive it from.
+        The at-rest key encrypts the key records in the catalog, and `ciphermq init` normally
+        creates it. A configuration file of CipherMQ 1.x must work without that command. So the
+        server creates the key itself for such a file, unless the file has an ``aes_key`` to derive
+        it from.
         """
         return self.server.connection_type is not None and self.encryption is None
 
