@@ -105,7 +105,7 @@
     ├── CatalogError                   the broker's database of keys and metadata failed
     ├── ClusterError                   the RabbitMQ cluster with the queues can't be used
     ├── AuditError                     an audit trail that can't be read
-    ├── StoreError                     a client's Outbox or trust file can't be used
+    ├── StoreError                     an Outbox, trust file or other stored file is unusable
     │   ├── OutboxFull                 too many messages lack a receipt; says why
     │   └── StoreNotWritten            a full or read-only disk; also an OSError
     ├── RowForged                      an Outbox's row was tampered with, and is not sent
@@ -125,7 +125,7 @@
     │   └── MoveError                  a step of a virtual host's move was refused
     │       ├── MoveRefused            before anything was changed
     │       └── MoveStopped            before it was complete: run it again, or undo it
-    ├── AlreadyDone                    another receiver has handled the message: skip it
+    ├── AlreadyDone                    the Inbox has the message as done already: skip it
     └── Unfinished                     a command or process ended before everything was done
 
 A message says what happened, to what, and what to do. Each error also has a `code`, its stable,
@@ -377,7 +377,7 @@ class Requeue(ReceiverFault):
 
 
 class PartlyDone(Requeue):
-    """Another receiver has already handled some of the messages in a transaction.
+    """Some of a transaction's messages are already done, or are in the transaction twice.
 
     The transaction's block therefore didn't run. Give each message its own transaction, or let the
     remaining messages be delivered again.
@@ -633,7 +633,7 @@ class AuditError(CipherMQError):
 
 
 class StoreError(CipherMQError):
-    """An Outbox, or the file with the keys that a client trusts, can't be read or written."""
+    """Stored data, such as an Outbox, a trust file, an output file or a backup, can't be used."""
 
     temporary: bool = False
     """Whether PostgreSQL is unavailable or busy, so that the same call may succeed later."""
@@ -729,7 +729,7 @@ class MoveStopped(MoveError):
 
 
 class AlreadyDone(CipherMQError):
-    """Another receiver has already handled this message and committed. Skip it: it is acked."""
+    """The Inbox has already recorded this message as done. Skip the message: it is acked."""
 
 
 class Unfinished(CipherMQError):

@@ -99,8 +99,8 @@ def read_config(source: Path | BinaryIO) -> bytes:
 def open_text(path: Path) -> io.TextIOWrapper:
     """Open a file that holds a secret, to read it as text without its byte-order mark.
 
-    Reading raises `OSError` if the file is larger than `MAX_PASSPHRASE_FILE`, and
-    `UnicodeDecodeError` if it is not text.
+    Raises `OSError` if the file is larger than `MAX_PASSPHRASE_FILE`. For a pipe or a device, that
+    error comes only while reading. Reading raises `UnicodeDecodeError` if the file is not text.
     """
     file = io.BufferedReader(_BoundedReader(path.open("rb", buffering=0), MAX_PASSPHRASE_FILE))
     try:

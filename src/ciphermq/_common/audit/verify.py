@@ -42,8 +42,8 @@ class Verdict(msgspec.Struct, kw_only=True):
     there is none. That match proves that the trail is unchanged up to this entry.
     """
     removed_by: int = 0
-    """If the trail's oldest files have been removed, the number of the entry that records their
-    removal. Otherwise 0.
+    """The number of the entry that records the removal of the trail's oldest files. It is 0 if no
+    file was removed, or if no entry records the removal.
 
     If this number is greater than `proved`, the entry is newer than every hash that a client has
     stored, so nothing proves that it is genuine. An attacker may then have removed the files and

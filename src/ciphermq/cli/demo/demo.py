@@ -3,8 +3,7 @@
 The default demo has four processes: a broker, a sender with an Outbox, a receiver with an Inbox,
 and this supervisor. The supervisor kills the broker and the receiver with SIGKILL, starts them
 again, and at the end compares the received lines with the sent ones. The other processes run as
-they would in
-production: the supervisor only watches their files and their output.
+they would in production: the supervisor only watches their files and their output.
 """
 
 from __future__ import annotations

@@ -22,8 +22,7 @@ def reserve(wanted: Address, reservations: ExitStack) -> Address:
 
     The broker binds the port only a second or two later, and another project's ``ciphermq dev``
     could choose the same port in between. So the wanted port is reserved by binding the UDP port
-    with the same number,
-    until `reservations` is closed. The broker itself uses only TCP.
+    with the same number, until `reservations` is closed. The broker itself uses only TCP.
     """
     family = socket.AF_INET6 if ":" in wanted.host else socket.AF_INET
     reservation = reservations.enter_context(socket.socket(family, socket.SOCK_DGRAM))

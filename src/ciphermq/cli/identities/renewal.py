@@ -213,8 +213,7 @@ def renew(
 
     `ciphermq service install renewal` sets up a timer that runs this command every hour. The
     results are logged to ca/renewal.log. The exit status is 1 if a broker or a --mounts directory
-    could not be updated, or
-    if the request of an enrolled client or server was refused.
+    could not be updated, or if the request of an enrolled client or server was refused.
     """
     from ciphermq.cli.common.loop import run
     from ciphermq.client import renewal_agent

@@ -55,7 +55,7 @@ _ALREADY_SATISFIED: Final[Mapping[str, tuple[str, ...]]] = {
     "target_session_attrs": ("any", "prefer-standby", "primary", "read-write"),
 }
 """The settings that our connection can't apply, each with the values that are accepted anyway,
-because the connection already behaves that way.
+because they require nothing that the connection doesn't already do.
 """
 
 _UNSUPPORTED: Final = ("dsn", "oauth_issuer", "replication", "scram_client_key", "servicefile")

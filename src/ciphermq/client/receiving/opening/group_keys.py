@@ -103,8 +103,9 @@ class GroupKeys:
         """For each group whose keys are unavailable, the reason that was last logged."""
 
     async def refresh(self, group: str) -> str | None:
-        """Fetch a group's keys now, and return why they are unavailable, or None.
+        """Fetch a group's keys now. Return why its record can't be fetched or opened, or None.
 
+        The result is also None if the group is unknown, or if this client is not a member of it.
         Raises a `ReceiverFault`, such as `TokenAway`.
         """
         return (await self._newest.fetch(group)).fault
