@@ -132,7 +132,7 @@ class KnownKey(NamedTuple):
 class _KeyCache:
     """The data keys (senders' AES keys) verified under the current CRLs and key records.
 
-    When a CRL or a key record changes (see `Directory.state`), a new cache object replaces this
+    When a CRL or a group's record changes (see `Directory.state`), a new cache object replaces this
     one. A thread that began to verify a key before a revocation then adds that key only to the old
     cache, which is no longer used.
     """

@@ -24,11 +24,11 @@ ID: Final = b"x-ciphermq-id"
 SENDER: Final = b"x-ciphermq-sender"
 REASON: Final = b"x-ciphermq-reason"
 UNPROVED: Final = b"x-ciphermq-unproved"
-"""The header that lists which of a delivered message's values are not verified.
+"""The header that lists the values that RabbitMQ's "message interceptors" have added to a message.
 
-RabbitMQ can be configured to add values such as a timestamp to each message (with "message
-interceptors"). The sender's seal doesn't cover those values, so this header gives their names,
-separated by commas.
+RabbitMQ can be configured to add values such as a timestamp to each message. The sender's seal
+doesn't cover those values, so this header gives their names, separated by commas. It doesn't list
+RabbitMQ's other headers, such as ``x-death``, although those are not verified either.
 """
 _OWN: Final = re.compile(rb"x-ciphermq-", re.IGNORECASE)
 """The prefix of the headers that CipherMQ adds on delivery, which no publisher may set.

@@ -78,7 +78,8 @@ class _Current(NamedTuple):
     state: object
     """The value of `Directory.state` when the key was made.
 
-    The value changes with the CRLs and key records, and the key must then be replaced.
+    The value changes with the CRLs, the identity's files and the groups' records, and the key must
+    then be replaced. A new record of a single client doesn't change the value.
     """
 
 

@@ -230,7 +230,7 @@ class Map(OneChange, frozen=True):
 
 
 class Unmap(OneChange, frozen=True):
-    """Remove a vhost's mapping, if any, so that its new sessions go to the default farm."""
+    """Remove a vhost's mapping, if any. Its new sessions then go to the default farm or backend."""
 
     vhost: str
 

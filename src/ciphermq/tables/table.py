@@ -441,7 +441,7 @@ class TableReader(_Table):
         while True:
             secret = self._file.shape.secret
             found = [self._consistently(partial(self._find, *each)) for each in self._hashed(keys)]
-            # If the writer has replaced the table meanwhile, the new table hashes with another
+            # If the writer has created the table again meanwhile, the new table hashes with another
             # secret. The look-ups are then repeated with new hashes.
             if self._file.shape.secret == secret:
                 return found

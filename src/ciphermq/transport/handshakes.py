@@ -46,9 +46,9 @@ GRACE_PER_PEER: Final = 0.0005
 
 At the connection limit, the oldest connection without a ClientHello is closed to make room for a
 new one. But a real client needs a moment to send its ClientHello, so it is safe during the grace
-period. With N such connections the period is N * 0.0005 s, so all N can be replaced in that time.
-The server therefore accepts 2,000 connections a second even if N is small, and the kernel's accept
-queue keeps moving.
+period. With N such connections the period is N * 0.0005 s, but at most `STALL`, and all N can be
+replaced in that time. The server can therefore accept 2,000 connections a second even if N is
+small, and the kernel's accept queue keeps moving.
 """
 
 _MAX_STARTS: Final = 4

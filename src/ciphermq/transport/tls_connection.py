@@ -91,7 +91,7 @@ class TlsConnection(ABC):
         self.lock = threading.RLock()
         """The lock for encrypting, decrypting and writing.
 
-        The keep-alive thread does those things too, while the event loop is blocked.
+        The keep-alive thread also encrypts, writes and reads, while the event loop is blocked.
         """
         self._pump = pump
         self._on_secure = on_secure

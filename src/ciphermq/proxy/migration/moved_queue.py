@@ -63,7 +63,11 @@ class MovedQueue:
     quorum_there: bool = False
     """Whether the target's queue is a quorum queue."""
     leaves: bool = False
-    """Whether a message that the target refuses is left at the source. If not, the move stops."""
+    """Whether a message that the target's queue refuses, as a full one does, is left at the source.
+
+    If not, such a refusal stops the move. This setting doesn't apply to a message that is too large
+    for the target broker.
+    """
     left: bool = False
     """Whether these messages were refused by the target earlier, and are being tried again.
 

@@ -68,10 +68,11 @@ other message is left unconfirmed.
 """
 _TOO_LARGE: Final = 406
 _REDELIVERY_PREFETCH: Final = 5
-"""The prefetch count for messages that have already been redelivered.
+"""The prefetch count for a quorum queue, until a message arrives that is not a redelivery.
 
 It is small because a crash requeues all prefetched messages, and a quorum queue drops a message
-that is requeued too often.
+that is requeued too often. If the queue drops every requeued message, this count applies
+throughout.
 """
 
 

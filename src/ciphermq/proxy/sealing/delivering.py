@@ -323,7 +323,10 @@ class BrokerStream(FrameStream):
     def _move_to_refused_queue(
         self, number: int, message: _Delivery, rule: QueueRule, refusal: BatchError
     ) -> None:
-        """Withhold a message that fails verification, and move it to the refused queue."""
+        """Withhold a message that fails verification, and move it to the rule's refused queue.
+
+        If the rule has no such queue, the message is rejected instead.
+        """
         rule.note_refused(refusal)
         channel, consumer = self._channels[number], message.consumer
         assert consumer is not None  # noqa: S101 - a Return has no rule

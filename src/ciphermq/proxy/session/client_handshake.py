@@ -119,10 +119,11 @@ class ClientHandshake:
     ) -> None:
         """Prepare the handshake, which begins with `start`.
 
-        `on_open` is called when the client has sent Open. `on_end` is called if the handshake ends
-        otherwise. Its argument is None if the client sent Close, `ConnectionLost` if it
-        disconnected, and `AmqpFault` if it broke the protocol. Any other error means that the
-        client doesn't use the protocol that the listener requires.
+        `on_open` is called when the client has sent Open. `on_end` is called if the client leaves
+        or fails, which can also happen after its Open, while it waits for OpenOk. The argument of
+        `on_end` is None if the client sent Close, `ConnectionLost` if it disconnected, and
+        `AmqpFault` if it broke the protocol. Any other error means that the client doesn't use the
+        protocol that the listener requires.
         """
         self.source: ClientAddress | None = None
         """The client's address from a PROXY header."""

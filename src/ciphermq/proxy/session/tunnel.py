@@ -4,9 +4,10 @@ A `Pump` forwards one direction. Forwarding is nearly all of the proxy's work, s
 does as little as possible. If the C modules are compiled, a relay (`_relay.c`) forwards each
 direction instead, until either relay reads a partial frame or meets backpressure.
 
-The side that ends first decides how the statistics count the session's end. The proxy sends the
-other side a Close with a reason. If that side has received only part of a frame, no Close can be
-sent, and it only sees the connection end.
+The side that ends first decides how the statistics count the session's end. If the broker's
+connection is lost, the proxy sends the client a Close with a reason, unless the client has received
+only part of a frame. If the client's connection is lost, the broker gets no Close, and only sees
+its connection end.
 """
 
 from __future__ import annotations

@@ -256,8 +256,8 @@ class OldProcess:
     ) -> None:
         """Disconnect the old process's sessions whose encryption rules have changed.
 
-        The old process can't select these sessions itself. It may run an older version, so it is
-        not sent all encryption settings (see `for_sessions`).
+        The old process can't find all of these sessions itself. It may run an older version, so it
+        is not sent all encryption settings (see `for_sessions`).
         """
         if asked is not None:
             await asked
