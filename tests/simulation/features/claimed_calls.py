@@ -45,7 +45,7 @@ SENDER: Final = "shop"
 MAILER: Final = "mailer"
 _SECONDS: Final = 8.0
 _MOST_JOBS: Final = 8
-_RELAY_POLLS: Final = {"OUTBOX_POLL": 0.5, "OUTBOX_BUSY_POLL": 0.1}
+_RELAY_POLLS: Final[dict[str, Any]] = {"OUTBOX_POLL": 0.5, "OUTBOX_BUSY_POLL": 0.1}
 """With their usual polls, the relays would take most of a run's CPU time."""
 
 _CLAIM: Final = table.SERVICE_CLAIM / 15
