@@ -65,6 +65,8 @@ def test_the_log_has_the_traceback_and_the_applications_lines_once(
     once = ("prices loaded", "printed", line, "in look_up_price", "LookupError: the price list")
     assert [log.count(each) for each in once] == [1] * len(once), log
     assert "a detail" not in log
+    has_default_format = "error    a message is rejected" in log
+    assert has_default_format == (not set_up and not in_handler), log
 
 
 @pytest.mark.parametrize("error", ["KeyError", "ciphermq.errors.UsageError"])
