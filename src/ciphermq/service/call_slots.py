@@ -24,7 +24,8 @@ from ciphermq._common.telemetry import get_logger
 
 SERVICE_SPARE_CALLS: Final = 3  # limit
 """How many extra concurrent calls a service allows on PostgreSQL for handlers that have no
-`concurrency`. Each such handler can run one call of its own, and all of them share the extra calls.
+`concurrency`. Each such handler can run one call of its own, and shares the extra calls with the
+others. Handlers with `transaction=False` share a separate allowance of this size, on any database.
 """
 
 SERVICE_FEWER_CALLS: Final = 5.0  # limit
@@ -62,8 +63,8 @@ class HandlerSlots:
 
     def __init__(self, *, uses_spare: bool) -> None:
         self.uses_spare = uses_spare
-        """Whether the handler has no explicit `concurrency`. It may then always run one call, and
-        each further call needs one of the spare slots that all such handlers share.
+        """Whether the handler has no explicit `concurrency`. It then has a slot for one call,
+        and each further call needs one of the spare slots that all such handlers share.
         """
         self.running = 0
 

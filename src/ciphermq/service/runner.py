@@ -207,8 +207,8 @@ class ServiceRunner:
             await made.run_without_signals()
 
         # `confirms` would make `retrying` try once more after an error that looks permanent. The
-        # relay doesn't need that: before it raises an error, it has already retried on new
-        # connections to the database and the broker.
+        # relay doesn't need that: once it is running, it retries new logins to a failing database
+        # or broker by itself, and raises the error only if that persists.
         relaying = retrying("its Outbox", relay, also=BROKER_LOGIN, confirms=False)
         stack.push_async_callback(_cancel, self._spawn(relaying))
         tasks = {worker: self._spawn(worker.run(client)) for worker in self._workers}

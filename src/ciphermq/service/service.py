@@ -164,8 +164,9 @@ class Service:
                 once: the function runs again if it fails, or if its worker dies or loses the
                 database before that record. Can't be combined with `batch`.
             concurrency: How many messages are handled at a time. By default, the handler has one
-                call of its own, and shares three more with the service's other such handlers. In a
-                transaction, a SQLite file allows only 1, and an ORM on SQLite uses only 1.
+                call of its own, and shares three more with the service's other such handlers.
+                Handlers with `transaction=False` share a separate three. In a transaction, a SQLite
+                file allows only 1, and an ORM on SQLite uses only 1.
             batch: How many waiting messages may share one transaction, and so its locks. If one
                 call fails, each call is repeated in its own transaction, which also repeats its
                 effects outside the database.

@@ -43,8 +43,9 @@ def in_any_loop(database: Any) -> Iterator[None]:
 def _unpooled(kind: type[Any]) -> type[Any]:
     """Return a subclass of the pool class `kind` that behaves like `NullPool`.
 
-    A real `NullPool` won't do, because the Inbox copies the settings of the engine's pool. That
-    copy fails for a `NullPool` if the engine has an event listener.
+    A real `NullPool` won't do. If the engine has its own `creator` function, CipherMQ must open a
+    connection through the engine's pool to read the connection settings, and it refuses to do that
+    with an async engine's `NullPool`.
     """
     null = import_module("sqlalchemy.pool").NullPool
     methods = {name: getattr(null, name) for name in ("_do_get", "_do_return_conn")}

@@ -2,8 +2,9 @@
 
 A service is created at import time, when Django may have no settings yet, and an application
 factory has not yet made its engine. Tests may also replace the settings or the engine later. So the
-object is resolved anew at each use. To tell which ORM an object belongs to, we look at the package
-that defines its class, as `client.database.drivers` does.
+object is resolved once at the start of each run, and at each use while the service is not running.
+To tell which ORM an object belongs to, we look at the package that defines its class, as
+`client.database.drivers` does.
 """
 
 from __future__ import annotations

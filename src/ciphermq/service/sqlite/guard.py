@@ -116,7 +116,7 @@ def guarding(
     db: sqlite3.Connection, rows: Any, *, owner: Any, may_commit: bool = False
 ) -> Iterator[SqliteGuard]:
     """Keep the application from committing or rolling back `db` during the block, and give `db` the
-    row factory `rows`.
+    row factory `rows`. With `may_commit`, commits and rollbacks are allowed.
 
     Calling `owner.close` is refused too. `owner` is the connection itself, or an ORM's object
     around it. If the application has tried anything that is refused, `UsageError` is raised, even

@@ -131,7 +131,8 @@ def _check_read_back(value: Any, loose: list[LooseField], data: bytes | None = N
 def _reader(shape: TypeShape) -> Callable[[Any, bytes | None, list[LooseField]], Any] | None:
     """Return a function that reads a value of this type back from its JSON.
 
-    Return None if this type can't be read with validation. The caller then skips its check.
+    Return None if this type can't be read with validation. The caller then checks only the objects
+    inside the value, each against its own class.
     """
     if pydantic_parts.unvalidated_classes(shape):
         return None

@@ -101,7 +101,7 @@ def checker(metadata: tuple[Any, ...]) -> Callable[[Any], Any] | None:
 
 
 def is_text(shape: TypeShape) -> bool:
-    """Return whether pydantic writes this type as a JSON string, like `EmailStr` and `AnyUrl`."""
+    """Return whether pydantic reads this type from a JSON string, like `EmailStr` and `AnyUrl`."""
     import pydantic
 
     try:

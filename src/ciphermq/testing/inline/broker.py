@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING, Self
 
 from ciphermq.errors import UsageError
 
-# pytest imports this module at every start. To keep that fast, the other modules are imported only
-# when an `InlineBroker` is used.
+# With our pytest plug-in enabled, every test run imports this module. To keep that import quick,
+# the other modules are imported only when an `InlineBroker` is used.
 if TYPE_CHECKING:
     from ciphermq._common.quantities import Seconds
     from ciphermq.service.service import Service

@@ -28,8 +28,9 @@ class CallContext:
 
     def __init__(self, database: InlineDatabase) -> None:
         self._context = Context()
-        # Copy CipherMQ's own context variables, which record whether the test has a transaction
-        # open. Without them, the handler would wait for that transaction's lock.
+        # Copy CipherMQ's own context variables, which record whether the caller is inside one of a
+        # service's transactions. On SQLite, the handler then raises `UsageError` instead of waiting
+        # for that transaction's lock.
         for variable, value in copy_context().items():
             if variable.name.startswith("ciphermq_"):
                 self._context.run(variable.set, value)
