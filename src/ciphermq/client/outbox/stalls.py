@@ -65,7 +65,7 @@ class StallWatch:
             return marks.store(marks.STALLED_UNTIL, 0)
         if self._renew_at is None:
             _log.warning(
-                "the relay is stalled: the broker confirms none of its messages",
+                "the relay is stalled: the broker confirms no message for a destination",
                 seconds=round(seconds),
                 reason=self._reason(route),
             )

@@ -664,7 +664,7 @@ class ActiveRelay:
         _log.warning(
             "messages can't be sent now: they stay in the outbox, and are retried"
             if pause
-            else "messages have failed, and are not sent again: see `ciphermq outbox failed`",
+            else "messages have failed: `ciphermq outbox failed` lists those that are not retried",
             receivers=list(known.to) if known else [],
             code=error.code,
             reason=str(error),
