@@ -51,7 +51,7 @@ class Acceptor:
         # the worker can still open one file.
         self._spare: int | None = os.open(os.devnull, os.O_RDONLY)
         self.refused = 0
-        """How often accepting has paused."""
+        """How many times the worker has paused accepting connections for lack of resources."""
 
     @property
     def accepting(self) -> bool:

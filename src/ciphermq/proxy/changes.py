@@ -4,8 +4,8 @@
 message for the operator; it has no side effects. The supervisor applies a change to its own copy
 first, so workers get only valid changes.
 
-Adding an existing object with the same values is no error, since set-up scripts also run on proxies
-that have retained their configuration.
+Adding an existing object with the same values is no error, because a set-up script may run again on
+a proxy that still has the configuration from the script's last run.
 
 Never rename these classes: their names are sent between an old proxy and the one that replaces it.
 """
@@ -563,7 +563,10 @@ class StopSealing(OneChange, frozen=True):
 
 
 class RequireRules(OneChange, frozen=True):
-    """Refuse publishes that match no encryption rule in a virtual host, even if it has no rules."""
+    """Make a virtual host refuse every publish that matches no encryption rule.
+
+    If the virtual host has no rules, all publishes in it are refused.
+    """
 
     vhost: str
 
@@ -581,7 +584,10 @@ class SetSealingStrict(OneChange, frozen=True):
 
 
 class SetSealingClient(OneChange, frozen=True):
-    """Allow or forbid a certificate's name to use an encrypted virtual host from other machines."""
+    """Set whether a client on another machine may use a virtual host that has encryption rules.
+
+    `certificate` is the common name in the client's certificate.
+    """
 
     vhost: str
     certificate: str

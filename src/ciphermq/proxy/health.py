@@ -50,7 +50,8 @@ So a backend is used again within a minute of its recovery.
 PROXY_PROBE: Final = 15.0
 """How long one session may test a backend that has failed, while other sessions avoid it.
 
-The time exceeds the sum of the timeouts for connecting, TLS and the broker's Start.
+The time is enough for a whole test: it exceeds the sum of the default timeouts for connecting, TLS
+and the broker's Start.
 """
 
 

@@ -1,8 +1,9 @@
 """The messages between a supervisor and its workers, and between the two supervisors of a restart.
 
-Each class is one message; `ANSWERS` maps it to the type of its response, None for an empty one.
-Class names of messages and all field names are on the wire between versions, so they can't change.
-Descriptors are sent beside a message, in the order of its fields.
+Each class is one message. `ANSWERS` maps the class to the type of its response, or to None if the
+response is empty. Processes of different versions exchange these messages, so never rename a
+message's class or any field. File descriptors are sent along with a message, in the order of the
+fields that they belong to.
 """
 
 from __future__ import annotations
@@ -96,7 +97,7 @@ class AskHealth(_Message, frozen=True):
 
 
 class AskSealing(_Message, frozen=True):
-    """Ask for the counts of opened and refused messages."""
+    """Ask a worker how many deliveries it has decrypted, and how many it has refused."""
 
 
 class AskExpiries(_Message, frozen=True):
@@ -222,8 +223,11 @@ class Report(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class HandoverState(msgspec.Struct, frozen=True, kw_only=True):
-    """The state that the old process hands over. The descriptors are the control socket, then one
-    for each of `listeners` in order."""
+    """The state that the old proxy process hands to the new one at a restart.
+
+    File descriptors come with it: first the control socket, then one socket for each entry of
+    `listeners`, in order.
+    """
 
     configuration: Configuration
     listeners: tuple[Listener, ...]

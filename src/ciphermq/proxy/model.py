@@ -1,8 +1,9 @@
 """The proxy's configuration: one immutable value, the same in every process.
 
-`Change.apply` derives a new `Configuration` from the current one. So a refused change has no
-effect, a worker can get either the whole configuration or the change, and a session keeps the
-configuration that it started with.
+`Change.apply` returns a new `Configuration`, and never modifies the current one. So a refused
+change has no effect, and a session can keep the configuration that it started with. The supervisor
+sends a worker the whole configuration when the worker starts, and after that sends it each change
+to apply.
 
 A vhost may be mapped to a farm or backend that doesn't exist yet, since commands come from many
 scripts in any order. The proxy refuses that vhost's sessions, and names what is missing.
@@ -255,7 +256,7 @@ class SealingSettings(_Setting, frozen=True, kw_only=True):
 
     @property
     def vhosts(self) -> frozenset[str]:
-        """The virtual hosts whose messages are sealed or opened."""
+        """The virtual hosts whose messages the proxy encrypts or decrypts."""
         published = {*self.only, *(rule.vhost for rule in self.publish)}
         return frozenset(published.union(rule.vhost for rule in self.consume))
 

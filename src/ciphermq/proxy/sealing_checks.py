@@ -3,8 +3,9 @@
 If a mistyped rule matches nothing, the messages that it was meant for fall under a more lenient
 rule, or under none. So a rule that looks mistyped is refused.
 
-Only control commands and configuration files are checked. A configuration that is inherited from
-the previous process at a restart stays usable, and its faulty rules can be deleted one by one.
+Only control commands and configuration files are checked. The configuration that a restarted proxy
+inherits from the old process is not checked. So the proxy keeps working with it, and the operator
+can delete its faulty rules one by one.
 """
 
 from __future__ import annotations

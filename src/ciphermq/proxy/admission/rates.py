@@ -1,4 +1,4 @@
-"""Rate and connection limits: bytes a second from a client, and connections of a virtual host.
+"""Limits on a client's data rate, and on the rate and number of a virtual host's connections.
 
 Nothing here does I/O. `now` is an argument, from any monotonic clock, in seconds.
 """

@@ -34,7 +34,7 @@ from ciphermq.tables import TableReader, create_table, read_table
 _MEMORY: Final = Path("/dev/shm")  # noqa: S108  (`_directory` checks whose directory it is)
 _KEY: Final = 16
 _SLOTS: Final = 64
-"""Initial size of a table, which grows when it is full."""
+"""How many entries a new shared-memory table has room for. A full table grows."""
 _FORMAT: Final = 1
 """The version of the two formats below. After an upgrade, a restarted worker may run newer code
 than the others, and must not read a format that it doesn't know."""

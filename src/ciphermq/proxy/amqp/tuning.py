@@ -5,8 +5,8 @@
     tune = u16 channel-max | u32 frame-max | u16 heartbeat seconds      0 means no limit
 
 A client agrees to its limits before it names its virtual host, and so before the proxy knows its
-broker. If that broker allows less, the proxy sends it the lower values (`fit`) and splits the
-client's larger frames (`frames.Fragmenter`).
+broker. If that broker allows less, the proxy sends the broker lower values (`fit`), and splits the
+client's frames that are too large for the broker (`frames.Fragmenter`).
 """
 
 from __future__ import annotations

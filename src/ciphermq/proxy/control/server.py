@@ -8,7 +8,9 @@ concurrently; the proxy puts their changes in order.
 Clients of amqpprox send one command and read until the connection ends. So the server closes the
 connection after the answer, unless another line has arrived by then. A whole script may be sent at
 once: its lines run one after another, as in a shell, even after one fails.
-``socat`` disconnects early by default; use ``socat -t 60 - UNIX:control < script``.
+
+To send a script with socat, use ``socat -t 60 - UNIX:control < script``. Without ``-t``, socat may
+disconnect before all answers have arrived.
 """
 
 from __future__ import annotations

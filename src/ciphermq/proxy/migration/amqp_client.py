@@ -283,7 +283,7 @@ class AmqpClient(asyncio.Protocol):
             self._transport.pause_reading()
 
     def ignore(self) -> None:
-        """Ignore deliveries from now on, and also answers that no call is waiting for.
+        """From now on, ignore deliveries, and any reply of the broker that no caller awaits.
 
         The ignored deliveries are not acknowledged, so the broker requeues them.
         """

@@ -1,11 +1,12 @@
-"""Fills a queue at the target beyond its length limit.
+"""Fills a queue beyond its length limit, when its messages are moved to another broker.
 
-A queue with a length limit can hold more than the limit, because its consumers' unacknowledged
-messages are requeued when their connections end. The move must get all of those messages into the
-new queue. So it fills the new queue up to its limit. Then it makes room for each further message by
-fetching one from the head, without acknowledging it. When all messages are there, the move closes
-the connection that holds the fetched ones, and the broker requeues each in its place. The move uses
-Basic.Get rather than a consumer, because an auto-delete queue is deleted with its last consumer.
+A queue with a length limit can hold more than the limit, because unacknowledged messages don't
+count towards the limit, and are requeued when their consumers disconnect. The move must get all of
+those messages into the new queue. So it fills the new queue up to its limit. Then it makes room for
+each further message by fetching one from the head, without acknowledging it. When all messages are
+there, the move closes the connection that holds the fetched ones, and the broker requeues each in
+its place. The move uses Basic.Get rather than a consumer, because an auto-delete queue is deleted
+with its last consumer.
 """
 
 from __future__ import annotations

@@ -285,9 +285,10 @@ def _few(things: list[Json]) -> str:
 
 
 async def takes(link: AmqpClient, size: int) -> int | None:
-    """Test whether the broker accepts a message of `size` bytes, by publishing one to no queue.
+    """Test whether the broker accepts a message of `size` bytes, by publishing an unroutable one.
 
-    Return None if it does. Otherwise return its limit in bytes, or 0 if its error names none.
+    Return None if the broker accepts the message. Otherwise return the broker's size limit in
+    bytes, or 0 if the broker's error doesn't state the limit.
     """
     await link.call(spec.Confirm.Select(), spec.Confirm.SelectOk)
     link.on_confirm = nothing

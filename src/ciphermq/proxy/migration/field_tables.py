@@ -25,7 +25,8 @@ Table = list[tuple[str, Typed]]
 _MOST: Final = 200
 _NOT_TEXT: Final = "Not UTF-8, base64 is: "
 
-# The letter of each type in an AMQP table, and how its value is written there.
+# For each of RabbitMQ's integer types: the letter that marks it in an AMQP field table, and the
+# `struct` format of its value.
 _NUMBERS: Final = {
     "signedint": ("I", ">i"),
     "long": ("l", ">q"),

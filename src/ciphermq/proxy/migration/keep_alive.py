@@ -3,7 +3,8 @@ clients.
 
 An auto-delete queue is deleted with its messages when its last consumer ends, and a move
 disconnects all consumers. So the move keeps its own consumer on the queue until the messages are
-moved. That consumer should get no message, because that would change the order.
+moved. That consumer should get no message, because a message that it took could be moved out of
+order.
 
 Two precautions prevent deliveries. First, the consumer asks for zero credit, which RabbitMQ
 supports before 4.0. Second, its channel has a prefetch count of one, and the move uses that up by
@@ -11,10 +12,11 @@ leaving a message from a temporary queue unacknowledged. RabbitMQ from 4.3 on su
 precaution, and a vhost's queue limit may rule out the temporary queue. The consumer may then get
 one message, which it holds and requeues before the queue is moved.
 
-A quorum queue that expires when unused (`x-expires`) gets a keep-alive consumer on both sides. Such
-a queue is not deleted when the consumer ends. But the second precaution doesn't work for it,
-because it doesn't allow a prefetch count for a whole channel. RabbitMQ from 4.0 on supports a
-consumer without credit only in AMQP 1.0, so `IdleReceiver` is used there.
+A quorum queue that expires when unused (`x-expires`) also gets a keep-alive consumer, at both
+brokers. Unlike an auto-delete queue, it survives the end of that consumer. Quorum queues don't
+allow a prefetch count for a whole channel, so this consumer relies on zero credit alone. RabbitMQ
+from 4.0 on supports zero credit only in AMQP 1.0, so for those versions the consumer is an
+`IdleReceiver`, which speaks AMQP 1.0.
 """
 
 from __future__ import annotations

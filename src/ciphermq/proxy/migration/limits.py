@@ -16,8 +16,9 @@ It is long because importing 10,000 queues takes 20 s.
 MOVE_PREFETCH: Final = 1000
 """The most messages of one queue that are on their way from the source to the target.
 
-RabbitMQ confirms at least every 25 ms, so this allows 40,000 messages a second for each queue. If
-the move or either broker is killed, up to this many messages of a queue may be duplicated.
+A message is on its way until the target has confirmed it. RabbitMQ sends confirms at least every 25
+ms, so this limit allows 40,000 messages a second for each queue. If the move or either broker is
+killed, up to this many messages of a queue may be duplicated.
 """
 
 MOVE_CLOSE_TIMEOUT: Final = 15.0

@@ -28,7 +28,10 @@ _FLAGS_AT: Final = 12
 _HEADERS, _EXPIRATION, _USER_ID = 1 << 13, 1 << 8, 1 << 4
 _BEFORE_USER_ID: Final = tuple(1 << bit for bit in range(15, 4, -1))
 _FIXED_SIZES: Final = {1 << 12: 1, 1 << 11: 1, 1 << 6: 8}
-"""The sizes of delivery mode, priority and timestamp, by their flags."""
+"""The sizes in bytes of the fixed-size properties: delivery mode, priority and timestamp.
+
+Each key is the property's bit in the content header's property flags.
+"""
 _SIZE: Final = struct.Struct(">Q")
 _WRAPPER_HEADER: Final = b"\x0dciphermq-movex"
 """The first bytes of the header ``ciphermq-move``: its name, and its field type ``x`` (a byte

@@ -21,7 +21,7 @@ _SETTLE: Final = 0.02
 
 
 def temporary_name(prefix: str, name: str) -> str:
-    """Return the name of the move's temporary object for this queue or virtual host."""
+    """Return the name of a temporary exchange or vhost: `prefix` and `name`, hashed if too long."""
     joined = prefix + name
     if len(joined.encode()) <= limits.MAX_NAME:
         return joined
@@ -97,7 +97,7 @@ class DrainHelpers:
     The argument is the name of the queue to declare there.
     """
     holder: Callable[[], Awaitable[AmqpClient]]
-    """Open one more connection to the target."""
+    """Open one more connection to the target, to make room in a full queue (see `capacity.py`)."""
     cut: Callable[[AmqpClient], Awaitable[None]]
     """Make the target broker close a connection, so that it discards publishes it hasn't read."""
     release: Callable[[str, AmqpClient], Awaitable[None]]

@@ -1,8 +1,9 @@
 """The steps of moving a virtual host to another broker, and what happens when one of them fails.
 
-If the move fails before the first message is moved, it unpauses the vhost at the source: clients
-have noticed only a reconnect. From the first message to the last, the queues are split between the
-two brokers, so the vhost stays paused until the move is continued or undone.
+The vhost is paused while its messages are moved. If the move fails before the first message is
+moved, it unpauses the vhost, and clients continue at the source after a reconnect. If it fails
+later, the messages may be split between the two brokers, so the vhost stays paused until the move
+is continued or undone.
 
 Messages can't be inserted at the head of a queue. So an undo first *sets aside* the messages that
 are still at the source, in a temporary virtual host. Then it moves the target's messages back, and
@@ -93,8 +94,7 @@ class Mover:
         self._expiring: dict[str, float] = {}
         """The queues that expire when unused, with their expiry times in seconds."""
         self._interrupted = False
-        """Whether Ctrl-C or a signal arrived during a step that is finished despite interruptions.
-        """
+        """Whether Ctrl-C or a signal arrived during a step that must run to its end."""
         self._expiry_at_risk = False
         """Whether an interrupted move could not save the messages of queues that will expire."""
         self._config_file_was_current: bool | None = None

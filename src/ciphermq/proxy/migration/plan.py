@@ -26,7 +26,7 @@ from ciphermq.proxy.migration.management import Json
 _RATE = 20_000
 """The throughput, in messages a second, from which the plan estimates how long clients wait.
 
-A move can be faster than this, even when it shares four cores with both brokers.
+The estimate is cautious: a move can be faster, even when it shares four cores with both brokers.
 """
 _FEW = 5
 _MIN_EXPIRY = 1.0

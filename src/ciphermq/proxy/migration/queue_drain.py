@@ -2,28 +2,31 @@
 
 At every moment a message is in the old queue, in the new one, or (published, perhaps not confirmed)
 in both. So no crash loses a message. Messages that were in both queues when a process was killed
-are duplicates afterwards, at most `limits.MOVE_PREFETCH` a queue. A killed source also redelivers
-messages whose acknowledgements it has lost.
+are duplicates afterwards, at most `limits.MOVE_PREFETCH` a queue. If the source broker was killed,
+it also redelivers the messages whose acknowledgements it has lost.
 
 **Order.** One channel consumes the old queue and one publishes to the new: both brokers keep the
 order within a channel. The drain is the queue's only consumer, so no other consumer requeues
 messages.
 
 **Exchange and routing key.** A message must reach exactly this queue, whatever the target's
-bindings are, and consumers should see its original routing key. So each new queue has a fanout
-exchange of its own while messages are moved, `exchange_for`, which keeps the key. Only messages
-that were published to the default exchange go through the default exchange again. Consumers see the
-move's exchange instead of the original one: nothing else changes. A shovel, RabbitMQ's own plugin,
-would add headers or change the routing key.
+bindings are, and consumers should see its original routing key. So the drain publishes with the
+original key to a temporary fanout exchange (`exchange_for`), to which only the new queue is bound.
+Only messages that were published to the default exchange go through the default exchange again.
+Consumers see the move's exchange instead of the original one: nothing else changes. RabbitMQ's
+shovel plugin is not used, because it would add headers or change the routing key.
 
 **Stopping early.** After an interrupt or a refused message, the drain waits for the confirms of all
 the messages that it has published, and acknowledges them. So each message is at one side, and the
-next attempt begins with the first message that is still at the source. A large message is sent
-alone, once all earlier ones are confirmed. If the target then closes the channel because of the
-message's size, no other message is unconfirmed. The large message is left at the source, like those
-that a full queue refuses. When the target accepts nothing (its disk is full), the drain waits
-before it consumes anything, because a quorum queue counts redeliveries, and drops a message that
-has too many. If the move stops while it holds messages from such a queue, it stores them in a
+next attempt begins with the first message that is still at the source.
+
+**Refused messages.** A large message is sent alone, once all earlier ones are confirmed. If the
+target then closes the channel because of the message's size, no other message is unconfirmed. The
+large message is left at the source, like those that a full queue refuses.
+
+**Delivery limits.** A quorum queue drops a message that is requeued too often, so the drain avoids
+requeuing. While the target accepts nothing (its disk is full, say), the drain doesn't begin to
+consume. If the move stops while it holds messages from a quorum queue, it stores them in a
 temporary virtual host at the source.
 """
 
@@ -186,9 +189,9 @@ class QueueDrain:
                 await self._helpers.release(name, self._source)
                 self._source.on_message = self._on_message
             await self._take_all(queue)
-        # The source has now read our last acknowledgement, because `_take_all` sent a Cancel after
-        # that acknowledgement, and waited for the answer. So the move's temporary exchange for this
-        # queue can be deleted.
+        # The queue is finished: `_take_all` has waited until no message was in flight, and the
+        # source has answered the Cancel that followed our last acknowledgement. So delete the
+        # temporary exchange through which the messages were published, if one was made above.
         if queue.wrap != "on":
             await self._target.call(
                 methods.AmqpDeleteExchange(exchange=exchange_for(name)), spec.Exchange.DeleteOk
@@ -243,8 +246,8 @@ class QueueDrain:
     async def _capacity_for(self, count: int) -> AsyncIterator[None]:
         """Keep making room in the target's queue while this context is active, if necessary.
 
-        It is necessary if the queue has a limit in bytes, or if `count` messages exceed its length
-        limit.
+        `count` is the number of messages that the queue will have to hold. Room must be made if
+        that exceeds the queue's length limit, or if the queue has a limit in bytes.
         """
         queue = self._queue
         cramped = queue.capacity_bytes is not None or (
@@ -282,10 +285,11 @@ class QueueDrain:
     async def _ready(self, name: str) -> int:
         """Return how many messages are ready at the source.
 
-        Reading from the source is paused while too many bytes are unconfirmed, and the answer
-        can't arrive then. Messages that the target has refused could keep reading paused for ever.
-        So this method also deals with refused messages while it waits. If the caller is cancelled,
-        the request stays pending for `_stop` to finish or cancel.
+        While too many bytes await the target's confirm, we stop reading from the source, and so
+        can't receive its answer. Messages that the target has refused are never confirmed, and
+        could block the answer for ever. So this method also deals with refused messages while it
+        waits. If the caller is cancelled, the request stays pending for `_stop` to finish or
+        cancel.
         """
         self._question = asyncio.ensure_future(self._source.messages(name))
         while self._failure is None and not self._question.done():

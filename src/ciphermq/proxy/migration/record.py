@@ -1,8 +1,9 @@
 """The file that records a move's progress, so that the move can be continued from any point.
 
 There is one file for each vhost. It is replaced atomically (written whole, synced, renamed) before
-each step that can't be repeated from the start. It names brokers and users, never a password. The
-file stays after the move, because ``--back`` looks up in it where the vhost came from.
+each step after which the move can't simply start again from the beginning. It names brokers and
+users, never a password. The file stays after the move, because ``--back`` looks up in it where the
+vhost came from.
 """
 
 from __future__ import annotations

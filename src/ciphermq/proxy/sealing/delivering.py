@@ -1,4 +1,4 @@
-"""Handles the frames from the broker, and opens the messages that it delivers.
+"""Handles the frames from the broker, and decrypts the messages that it delivers.
 
 The broker is not trusted. So the rule by which a delivery is verified depends on the queue that the
 client asked for, never on what the broker reports. A delivery that the client did not ask for

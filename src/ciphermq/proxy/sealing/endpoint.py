@@ -27,7 +27,7 @@ _log = get_logger("proxy.sealing")
 
 
 class SealingEndpoint(Endpoint):
-    """Takes over another endpoint's connection, and seals and opens its messages."""
+    """Takes over another endpoint's connection, and encrypts and decrypts the messages on it."""
 
     __slots__ = ("_broker_task", "_client_task", "_held", "_opened", "_sealed")
 
@@ -102,7 +102,10 @@ class SealingEndpoint(Endpoint):
 
     @property
     def unsent(self) -> int:
-        """The number of unsent bytes, plus 1 if the client's frames are waiting to be processed."""
+        """The number of unsent bytes, plus 1 if the client's frames are waiting to be processed.
+
+        The extra 1 keeps a caller from concluding that everything has been sent.
+        """
         return len(self._unsent) + self._sealed.client.waits
 
     def write(self, data: bytes | bytearray | memoryview) -> bool:

@@ -1,9 +1,9 @@
 """A fast path for messages that resemble the previous one, as nearly all do under load.
 
 `ClientStream` and `BrokerStream` parse a message fully. One of this module's classes then compares
-the following messages with that message, whole frames at a time, and seals or opens them in one
-loop. The loop stops at the first message that differs in anything but its content, or that it can't
-open. That message takes the normal path, which reports every fault precisely.
+the following messages with that message, whole frames at a time, and encrypts or decrypts them in
+one loop. The loop stops at the first message that differs in anything but its content, or that
+can't be decrypted. That message takes the normal path, which reports every fault precisely.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Handles the frames from the client: seals what it publishes, and tracks what it requests."""
+"""Handles the client's frames: encrypts the messages it publishes, and tracks its requests."""
 
 from __future__ import annotations
 

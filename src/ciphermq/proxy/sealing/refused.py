@@ -77,7 +77,7 @@ class RefusedMessages:
         self._declared = False
         """Whether the proxy has had to declare the queue for the message that it is copying now."""
         self._closing = False
-        """Whether the proxy has closed its channel, and waits for the answer."""
+        """Whether the proxy has sent Close on the channel for copies, and waits for CloseOk."""
 
     def put(
         self, channel: SealedChannel, tag: int, queue: str, properties: bytes, body: bytes

@@ -92,8 +92,8 @@ class QueueRule:
     def try_again(self) -> None:
         """Check whether the local fault that stopped a consumer, such as a missing key, is gone.
 
-        This verifies the message that could not be opened once more. Raises the errors of
-        `AmqpOpener.learn` if the fault remains.
+        To find out, this method tries again to verify the message on which the fault occurred.
+        Raises the errors of `AmqpOpener.learn` if the fault remains.
         """
         if (body := self.blocked) is not None:
             # A `BatchError` means that the local fault is gone, and that the message itself is

@@ -26,7 +26,8 @@ _MAX_CHANNELS = 65_535
 _MAX_WARNED = 1024
 """The most virtual hosts for which a worker warns that their sessions are not encrypted.
 
-The warned names are remembered, and clients can make up any number of them.
+The worker remembers each name so that it warns only once. That memory needs a limit, because
+clients can make up any number of names.
 """
 
 _log = get_logger("proxy.sealing")
@@ -114,7 +115,7 @@ class SealingService:
         ]
 
     def covers(self, vhost: str) -> bool:
-        """Whether the virtual host's messages are sealed or opened here."""
+        """Whether this proxy encrypts or decrypts the virtual host's messages."""
         return vhost in self.settings.vhosts
 
     def check(

@@ -1,9 +1,10 @@
-"""Handles a client from its connection until its session is open: the handshake and the wait.
+"""Handles a client from the moment it connects until its session is open.
 
 A PROXY header comes first if the listener requires one, then TLS, then AMQP, where the proxy acts
 as a broker. The client gets no connection to a broker until it has sent Open. So a silent or
-hostile client costs the proxy only a socket and a small object. The brokers notice a handshake only
-if the proxy still has to ask them for their version (see `Greeting.probe`).
+hostile client costs the proxy only a socket and a small object. Before its Open, a client causes
+connections to brokers only if the proxy still has to ask the brokers for their version (see
+`Greeting.probe`).
 
 If the C modules are compiled, `_answers.c` sends Start and Tune to a client without TLS that sends
 the expected frames. `ClientHandshake.catch_up` then takes over.
@@ -74,13 +75,16 @@ class HandshakeBytes:
 
     @classmethod
     def are_too_many(cls) -> bool:
-        """Return whether the total exceeds its limit, so that long handshakes must be refused."""
+        """Return whether unfinished handshakes together hold more bytes than a worker allows.
+
+        If so, a client whose handshake is larger than `PROXY_SMALL_HANDSHAKE` bytes is refused.
+        """
         held = compiled.held() if compiled.held is not None else 0
         return cls.total + held > PROXY_HANDSHAKES_TOTAL
 
 
 AMQP_NAME: Final = 1024
-"""A client's `connection_name` is cut to this many characters for log lines and CONN."""
+"""The most characters of a client's `connection_name` that the log and session listings show."""
 
 PROXY_HANDSHAKE_BYTES: Final = 2 * limits.AMQP_FRAME
 """The most bytes that the proxy buffers from a client before the broker has sent OpenOk.

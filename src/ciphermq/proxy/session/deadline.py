@@ -32,7 +32,7 @@ class Timer:
         Timer.latest = self
         self.loop = loop
         self.waiting: set[Deadline] = set()
-        """The deadlines to check when the timer fires. Some of them may have been cleared."""
+        """The deadlines to check when the timer fires. Some may have been disabled since."""
         self.fires = _NEVER
         self._handle: asyncio.TimerHandle | None = None
 

@@ -1,15 +1,15 @@
 """One of a session's two connections: a non-blocking socket and its unsent bytes.
 
 All connections of a worker read into one buffer. The bytes read are scanned and forwarded before
-anything else is read. So an idle connection needs no buffer, and data is copied only from and to
-the kernel. Only bytes that a slow peer doesn't accept are buffered, and the other side is not read
-until they are sent (backpressure). The event loop's own transports are not used, because they send
-after the callback has returned, and so would need a copy of everything.
+anything else is read. So an idle connection needs no buffer, and data is normally copied only by
+the system calls that read and send it. Only bytes that a slow peer doesn't accept are buffered, and
+the other side is not read until they are sent (backpressure). The event loop's own transports are
+not used, because they send after the callback has returned, and so would need a copy of everything.
 
-TLS is on the socket itself (`ssl.SSLSocket`): OpenSSL sends an alert to the peer when a handshake
-fails, and records are decrypted into the shared buffer. OpenSSL may hold decrypted bytes while the
-kernel has none, so waiting for the socket to become readable is not enough. A read that fills the
-buffer is therefore followed by another read.
+TLS uses an `ssl.SSLSocket`. That way, OpenSSL sends an alert to the peer when a handshake fails,
+and records are decrypted into the shared buffer. OpenSSL may hold decrypted bytes while the kernel
+has none, so waiting for the socket to become readable is not enough. A read that fills the buffer
+is therefore followed by another read.
 """
 
 from __future__ import annotations

@@ -1,11 +1,11 @@
 """Chooses the values in the proxy's Start and Tune so that they suit every broker behind it.
 
-The client names its virtual host only after it has received Start and Tune, so its broker is
-unknown until then. But clients rely on these values: Celery chooses its kind of prefetching by
-`product` and `version`, Spring Boot reports itself as down without a version, and brokers refuse a
-channel-max or frame-max above their own. So each worker remembers each backend's last Start and
-Tune, and sends clients the lowest version and the lowest limits of all backends that they can
-reach. No client then relies on a feature that one backend lacks.
+The client names its virtual host only after it has received Start and Tune, so the proxy must send
+both before it knows the client's broker. But clients rely on these values: Celery chooses its kind
+of prefetching by `product` and `version`, Spring Boot reports itself as down without a version, and
+brokers refuse a channel-max or frame-max above their own. So each worker remembers each backend's
+last Start and Tune, and sends clients the lowest version and the lowest limits of all backends that
+they can reach. No client then relies on a feature that one backend lacks.
 
 If no backend's Start is known yet, the first client waits a moment while the proxy connects to some
 backends, reads their Start and disconnects.

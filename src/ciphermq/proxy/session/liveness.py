@@ -1,10 +1,10 @@
 """Distinguishes peers whose machine is gone from peers that are only slow to accept data.
 
 A broker that is out of memory may read nothing from publishers for hours, while its clients wait.
-The socket option TCP_USER_TIMEOUT would end those connections, because the kernel also times out if
-the peer's receive window stays closed, even though its machine answers each probe. So this module
-reads the kernel's TCP_INFO: a machine is gone when it has not answered retransmitted data, a probe
-or a keepalive for as long as `ProxyTimeouts.stall` allows.
+Those connections must stay open. That rules out the socket option TCP_USER_TIMEOUT, which also ends
+a connection whose peer answers every TCP probe but keeps its receive window closed. Instead, this
+module reads the kernel's TCP_INFO. A machine counts as gone when it has not answered retransmitted
+data, a probe or a keepalive for as long as `ProxyTimeouts.stall` allows.
 """
 
 from __future__ import annotations

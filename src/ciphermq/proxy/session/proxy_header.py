@@ -148,7 +148,8 @@ def _read_2(held: bytes) -> ClientAddress | None:
     command, family = held[12], held[13]
     if command not in (0x20, 0x21):
         raise BadProxyHeader(f"a PROXY header of version {command >> 4}, command {command & 15}")
-    if command == 0x20 or family not in _SIZES:  # LOCAL, or not TCP over IP
+    # The header names no client if its command is LOCAL (0x20), or its protocol is not TCP over IP.
+    if command == 0x20 or family not in _SIZES:
         return None
     size, whole = _SIZES[family]
     block = held[_FIXED_2:]

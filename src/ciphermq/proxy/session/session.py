@@ -5,11 +5,14 @@
     HANDSHAKE ──Open──► ADMISSION ──admitted──► BROKER ──OpenOk──► OPEN ──► ENDED
         └───────────────────┴─────refused──────────┴──────► CLOSING ──────────┘
 
-`ProxySession._open` lists the steps from the client's Open to the first forwarded byte. Before OPEN
-a `ClientHandshake` reads from the client; after it a `Tunnel` forwards between both connections. If
-the client is refused or its broker is lost, the proxy sends the client Close with a reason,
-provided that it can do so between two frames. Then it waits for the client's answer, since a TCP
-reset could overtake the reason.
+`ProxySession._open` lists the steps from the client's Open to the first forwarded byte. Until the
+session is open, a `ClientHandshake` reads from the client. From then on, a `Tunnel` forwards
+between the two connections.
+
+If the client is refused or its broker is lost, the proxy sends the client Close with a reason,
+provided that it can do so between two frames. The proxy then waits for the client's answer. Closing
+the socket at once could cause a TCP reset, and the client might get that reset before it has read
+the reason.
 """
 
 from __future__ import annotations
@@ -48,7 +51,7 @@ _log = get_logger("proxy.session")
 
 
 class Phase(Enum):
-    """A session's state. ``CONN`` shows the values."""
+    """A session's state. The control command ``CONN``, which lists sessions, shows these values."""
 
     HANDSHAKE = "beginning"
     ADMISSION = "admission"

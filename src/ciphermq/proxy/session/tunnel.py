@@ -1,13 +1,14 @@
 """The tunnel between a client and its broker, from OpenOk until both connections are closed.
 
 A `Pump` forwards one direction. Forwarding is nearly all of the proxy's work, so `Pump._readable`
-does as little as possible. If the C modules are compiled, a relay (`_relay.c`) forwards each
-direction instead, until either relay reads a partial frame or meets backpressure.
+does as little as possible. If the C modules are compiled, a session may start with a C forwarder
+(`_relay.c`) for each direction instead. Pumps take over both directions when either forwarder reads
+a partial frame or meets backpressure.
 
-The side that ends first decides how the statistics count the session's end. If the broker's
-connection is lost, the proxy sends the client a Close with a reason, unless the client has received
-only part of a frame. If the client's connection is lost, the broker gets no Close, and only sees
-its connection end.
+The statistics attribute the session's end to the side that ended first. If the broker's connection
+is lost, the proxy sends the client a Close with a reason, unless the client has received only part
+of a frame. If the client's connection is lost, the broker gets no Close, and only sees its
+connection end.
 """
 
 from __future__ import annotations

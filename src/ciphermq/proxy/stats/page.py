@@ -41,7 +41,7 @@ _SESSION: Final = {
     "inBytes": Column("from client", "byte_rate"),
     "outBytes": Column("to client", "byte_rate"),
 }
-"""The fields of ``CONN`` that the page shows."""
+"""The page's columns for a session, by the field's name in the control command ``CONN``."""
 
 
 class ProxyPage:

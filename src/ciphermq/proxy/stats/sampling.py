@@ -41,7 +41,7 @@ class ProxyStatus(NamedTuple):
     log_lines_dropped: int
     statsd_lost: int
     opened: Mapping[str, Mapping[str, Mapping[str, int]]] = {}
-    """Counts of consumed messages by virtual host, queue and result."""
+    """Counts of deliveries by virtual host, queue and outcome, such as decrypted or refused."""
     expiries: Sequence[SealingExpiry] = ()
     """Each worker's report of when the certificate, CRLs and key records for encryption expire."""
 

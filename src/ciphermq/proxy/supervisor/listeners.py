@@ -1,9 +1,9 @@
 """Listening sockets: the supervisor opens them, and the workers accept from them.
 
 Every worker has its own socket for each listener (SO_REUSEPORT), and the kernel distributes new
-connections. The supervisor keeps all sockets open: if a worker dies, its new connections wait for
-its replacement, and a restart of the proxy passes the sockets on. So neither event causes a client
-to be refused.
+connections. The supervisor keeps all sockets open, so that no client is refused when a process is
+replaced. If a worker dies, new connections wait in its sockets until the next worker has started.
+If the whole proxy restarts, the old supervisor passes the sockets to the new one.
 """
 
 from __future__ import annotations

@@ -46,7 +46,7 @@ PROXY_WORKER_PAUSE: Final = 1.0
 """
 
 PROXY_WORKER_STEADY: Final = 10.0
-"""Uptime after which a worker that dies is restarted without delay."""
+"""If a worker dies after running for this many seconds, it is restarted without delay."""
 
 
 class WorkerPool:
