@@ -52,8 +52,9 @@ class TemporaryBroker:
         self._lock = threading.RLock()
         self._deployment: InProcessDeployment | None = None
         self._closed = False
-        # These are strong references on purpose. A client that the test dropped would close in the
-        # background, and could still write to its identity while the directory is being deleted.
+        # Keep strong references to the clients, so that we can close them before we delete the
+        # broker's directory. Otherwise a client that the test has dropped would close in the
+        # background, and could write to its identity's files during the deletion.
         self._sync_clients: list[sync.Client] = []
         self._services: list[ServiceThread] = []
         self._dead_letters: DeadLetterWatch | None = None

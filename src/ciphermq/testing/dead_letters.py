@@ -47,7 +47,8 @@ class DeadLetterWatch:
 def _dead_letters(admin: sync.Client, failed: _Failed) -> Iterator[tuple[tuple[object, ...], str]]:
     for queue in admin.rows("queues"):
         name, is_dead = queue["name"], queue["name"].startswith(DEAD_PREFIX)
-        # A queue's `dead_letter_exchange` may route to any other queue, so look into every queue.
+        # Search every queue that has messages, not only the dead-letter queues, because a
+        # `dead_letter_exchange` can route dead letters to any queue.
         if not (count := queue["messages_ready"] + queue["messages_unacked"]):
             continue
         try:

@@ -30,9 +30,10 @@ class OpenTransactions:
         """Return whether an open transaction may have added a message to the Outbox."""
         if not database.is_local:
             return bool(database.read(query(_WRITERS)))
-        # SQLite doesn't tell which tables an open write transaction has changed. So we count the
-        # service's sends. If there has been a send since we last saw the file without a writer, we
-        # assume that any open write transaction holds that message.
+        # SQLite doesn't tell which tables an open write transaction has changed. So we estimate it
+        # from the service's count of sends. If the service has sent a message since we last saw the
+        # file without a write transaction, we assume that a write transaction that is open now
+        # holds that message.
         sends = database._sends  # noqa: SLF001
         if sends != self._ended.get(database, 0):
             if _has_writer(database.read(query(_FILE))[0][0]):

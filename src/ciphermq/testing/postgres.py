@@ -123,7 +123,8 @@ class PostgresServer:
 
     def _command(self, program: str, *words: str) -> list[str]:
         """Return a command that runs `program` as the server's user, and ends with this process."""
-        # SIGQUIT is an immediate shutdown, which also ends the server's children.
+        # The program gets SIGQUIT when this process ends. PostgreSQL takes that signal as an
+        # immediate shutdown, which also ends the server's children.
         source = launcher(signal.SIGQUIT, (self._uid, self._gid))
         launch = [sys.executable, "-I", "-S", "-c", source, str(os.getpid())]
         return [*launch, str(self._binaries / program), *words]

@@ -77,9 +77,9 @@ class _TestTime(_RealTime):
 
     def time_ns(self) -> int:
         real: int = _REAL.time_ns()
-        # We want to see a fake time that was set with the library time-machine, but not one set
-        # with freezegun, which still gives some threads the real time. `clock_gettime_ns` does
-        # that, because only time-machine patches it.
+        # Read the time with `clock_gettime_ns`, which the library time-machine patches but
+        # freezegun doesn't. We ignore freezegun's fake time on purpose: freezegun still gives some
+        # threads the real time, so our threads would disagree about the time.
         shown = time.clock_gettime_ns(time.CLOCK_REALTIME)
         return shown if 0 < shown - real < _MOST_AHEAD_NS else real
 

@@ -180,6 +180,7 @@ def _work_left(
             yield f"the queue {queue} still has {count} messages"
     for name, runner in runners.items():
         # A message is acked when its handler's transaction commits. The after-commit hooks run
-        # later, so an empty queue doesn't show that they have ended.
+        # later, so they may still be running although the queue is empty. So also check for running
+        # calls.
         if any(worker.working_calls() for worker in runner._workers):
             yield f"a handler of {name}, or a hook after its commit, is still running"

@@ -55,8 +55,8 @@ class SoftToken:
 
 
 def _make(address: TokenAddress, pin_file: Path) -> Token:
-    # The tool takes the PIN on its command line, which every user can read, so the PIN is changed
-    # afterwards.
+    # The program that creates the token takes the PIN on its command line, which every user can
+    # read. So create the token with a throwaway PIN, and then change it to the final one.
     first, final = (Pin(secrets.token_hex(16)) for _ in range(2))
     words = ["--init-token", "--free", "--label", address.label]
     words += ["--pin", first.reveal(), "--so-pin", secrets.token_hex(16)]
@@ -77,7 +77,8 @@ def _find_module() -> str | None:
     tool = shutil.which(_TOOL)
     if tool is None:
         return None
-    # Package managers such as Homebrew have a prefix of their own.
+    # Package managers such as Homebrew install under a prefix of their own. So also look for the
+    # library under the prefix in which the SoftHSM program was found.
     beside_tool = Path(tool).resolve().parent.parent / "lib/softhsm/libsofthsm2.so"
     return next(filter(_is_softhsm, [*library.KNOWN_MODULES, str(beside_tool)]), None)
 

@@ -1,1 +1,4 @@
-"""`InlineBroker`: tests of services without a broker, an identity or a thread."""
+"""`InlineBroker`, which runs services directly in a test.
+
+The test needs no real broker, no identity and no background thread.
+"""

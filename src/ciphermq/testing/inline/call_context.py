@@ -1,8 +1,9 @@
 """The context variables of a handler's call under an `InlineBroker`.
 
-In production a handler runs far from the code that has sent its message. Inline it runs in the
-test's thread or task, where it would see the test's context variables: Flask's request, Django's
-active language and time zone, or the application's current user. So each call gets a new context.
+In production, a handler doesn't see the context variables of the code that has sent its message.
+Under an `InlineBroker`, the handler runs in the test's thread or task, and so would see the test's
+variables, such as Flask's request, Django's active language or the application's current user. So
+each call gets a new context.
 """
 
 from __future__ import annotations
@@ -22,8 +23,8 @@ from ciphermq.testing.inline.database import InlineDatabase
 class CallContext:
     """The fresh `contextvars.Context` in which one handler call runs.
 
-    Create this object from the test's own code, because the test's context variables may select the
-    database, as Flask's current application does.
+    Create this object while the test's own context is current. The constructor looks up the
+    service's database, which may depend on a context variable such as Flask's current application.
     """
 
     def __init__(self, database: InlineDatabase) -> None:

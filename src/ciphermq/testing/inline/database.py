@@ -94,8 +94,10 @@ class InlineDatabase:
         context.run(_pinned.set, _Pinned(self, self.orm(), self.real()))
 
     def watch_own_block(self) -> Callable[[], bool]:
-        """Return a function that tells whether the outermost `Service.transaction` block that is
-        open now is still open.
+        """Return a function that tells whether the current `Service.transaction` block is still
+        open.
+
+        If blocks are nested, the function watches the outermost one.
         """
         outermost = next(iter(self._open_blocks), None)
         return lambda: outermost in self._open_blocks
@@ -235,9 +237,9 @@ class InlineDatabase:
                     yield db
                 borrowed.committed()
         elif isinstance(real, SqliteFileDatabase) and not at_start:
-            # The `else` branch uses `alone=True`, which is meant for `on_start` functions. On a
-            # plain SQLite file, that would let a handler call `commit` itself. So we open an
-            # ordinary transaction here.
+            # This is a handler's call on a plain SQLite file. Open an ordinary transaction, without
+            # the `alone=True` of the `else` branch. On SQLite, that option lets the function call
+            # `commit` itself, which only `on_start` functions may do.
             with real.transaction() as db, self._enclosing(db):
                 yield db
         else:
@@ -345,8 +347,9 @@ def _allowing_readers(connection: Any) -> Iterator[None]:
     def restore(*_: object) -> None:
         connection.dialect.do_rollback = roll_back
 
-    # If the handler itself rolls back, put the real `do_rollback` back, so that the service still
-    # notices and refuses that rollback.
+    # Only the second session's rollback may be skipped. If the handler rolls back its own
+    # transaction, this listener restores the real `do_rollback`, so that the service still notices
+    # and refuses that rollback.
     import_module("sqlalchemy.event").listen(connection, "rollback", restore)
     connection.dialect.do_rollback = unless_shared
     try:

@@ -1,4 +1,4 @@
-"""Delivers an `InlineBroker`'s messages to handlers, in order, and reports how each has ended."""
+"""Delivers an `InlineBroker`'s messages to handlers in order, and reports failures to the test."""
 
 from __future__ import annotations
 

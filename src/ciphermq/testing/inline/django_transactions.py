@@ -24,7 +24,11 @@ _ENTRY_MODULES: Final = (
     "django.core.handlers.base",
     "django.core.management.base",
 )
-"""The modules that call handlers, middleware, views and management commands."""
+"""The modules that call handlers, middleware, views and management commands.
+
+If one of them is on the stack, the test has reached the running code in the same way as production
+would.
+"""
 
 _ENTRY_FUNCTIONS: Final = {
     ("django.test.client", "__call__"),  # sends the signals around a request
@@ -74,7 +78,10 @@ def _is_entry(frame: FrameType) -> bool:
 
 
 def _is_view_without_transaction(frame: FrameType, db: Any) -> bool:
-    """Recognise a view that a test calls directly, with a request from a `RequestFactory`."""
+    """Return whether `frame` runs a view that gets no transaction from `ATOMIC_REQUESTS`.
+
+    This finds a view that a test calls directly, with a request from a `RequestFactory`.
+    """
     if db.settings_dict["ATOMIC_REQUESTS"]:
         return False
     code = frame.f_code

@@ -70,8 +70,8 @@ class PostgresMark(SendMark):
     def _ask_sender(self, query: str) -> str | None:
         """Run `query` on the sender's connection, or return None if that can't be done.
 
-        This saves opening a connection. It must not begin a transaction, because the connection may
-        be back in its pool.
+        Using the connection on which the message was sent saves opening a new one. The query must
+        not leave a new transaction open, because the connection may be back in its pool.
         """
         used = self._connection()
         if self._library == "psycopg" and isinstance(used, import_module("psycopg").Connection):

@@ -51,11 +51,10 @@ class RecordedSend:
         self.is_in_test_transaction = False
         """Whether the message was sent inside the transaction that a test rolls back at its end."""
         self.is_block_open: Callable[[], bool] = lambda: False
-        """Returns whether the application is still inside the transaction block, such as Django's
-        `atomic`, in which it has sent the message.
+        """Returns whether the transaction block in which the message was sent is still open.
 
-        Inside a test's transaction, that block is only a savepoint. In production, its end would
-        commit the message.
+        In production, the end of that block (Django's `atomic`, say) commits the message. Inside a
+        test's transaction the block is only a savepoint, so we treat its end as the commit.
         """
 
     def queue_of(self, receiver: str) -> str:

@@ -85,7 +85,9 @@ def bound_connection(db: Any) -> Any:
     if (session := session_of(db)) is None:
         return None
     bind = db.bind
-    # With Flask-SQLAlchemy, a test puts its connection into `db.engines`, which `get_bind` reads.
+    # With Flask-SQLAlchemy, `bind` can be None although the test has bound the session: the test
+    # puts its connection into the extension's `engines` dict. So ask `get_bind`, which reads that
+    # dict.
     if bind is None and not _is_made_by_service(session):
         with suppress(import_module("sqlalchemy.exc").UnboundExecutionError):
             bind = session.get_bind()
@@ -106,8 +108,10 @@ def is_on(db: Any, test_connection: object) -> bool:
 
 
 def _is_made_by_service(session: object) -> bool:
-    """Return whether a service has made this session. A service replaces the session's `get_bind`
-    to bind it to its own connection.
+    """Return whether a service has made this SQLAlchemy session.
+
+    A service binds a session to the service's connection by setting `get_bind` on the instance, so
+    we look for that attribute.
     """
     return "get_bind" in vars(session)
 

@@ -124,9 +124,7 @@ class InlineService:
         self._started_on: object = None
         """The database in which the `on_start` functions have run."""
         self._sent_at: object = None
-        """The URL of the SQLAlchemy engine that the service's latest send through SQLAlchemy has
-        used, or None.
-        """
+        """The database URL of the service's latest send through SQLAlchemy, or None."""
         service._hint.note_run()
 
     @property
@@ -149,7 +147,8 @@ class InlineService:
     def transaction(self) -> ServiceTransaction:
         """See `Service.transaction`.
 
-        Without an ORM, the `on_start` functions run first, because they may create the tables.
+        If the service uses no ORM, entering the block first runs the `on_start` functions unless
+        they have run already, because they may create the application's tables.
         """
         database = self.database
         return ServiceTransaction(database) if is_orm(database.where) else _AfterStart(self)
@@ -266,8 +265,10 @@ class InlineService:
     ) -> None:
         """Run a handler or an `on_start` function, given as `function`.
 
-        `plain` and `asynchronous` are two wrappers that call `function`, and we use the one that
-        suits it. `blocks` is true if the test has called a non-async method of the broker. This
+        `plain` and `asynchronous` are two wrappers that call `function`. We use `asynchronous` if
+        `function` is async, and `plain` otherwise.
+
+        `blocks` is true if the test has called a non-async method, such as `run_until_idle`. This
         coroutine then never suspends, so it can run without an event loop.
         """
         check = self.database.real().check_function if has_transaction else _allow_any_function
@@ -299,8 +300,8 @@ class InlineService:
                 "loop: await `run_until_idle_async` or `deliver_async`"
             )
         else:
-            # Given a `loop_factory`, `asyncio.Runner` doesn't replace the thread's current event
-            # loop.
+            # We pass a `loop_factory`, because `asyncio.Runner` would otherwise replace the
+            # thread's current event loop, which the test may still need.
             runner = asyncio.Runner(loop_factory=asyncio.new_event_loop)
             with in_any_loop(self.database.where), runner:
                 runner.run(asynchronous())

@@ -58,9 +58,10 @@ def _committed(session: Any) -> None:
 
 
 def _ended(session: Any, transaction: Any) -> None:
-    # If the outermost transaction ends and `after_commit` has not taken its sends, they were rolled
-    # back. That doesn't hold for a session that a service commits, because its `after_commit`
-    # listeners run only after this event.
+    # After a commit, our `after_commit` listener has already emptied the session's list of
+    # uncommitted sends. So sends that are still listed when the outermost transaction ends were
+    # rolled back. The exception is a session that a service commits, where the `after_commit`
+    # listeners run later than this function.
     if transaction.parent is None and not _commits_otherwise(session):
         for send in _take(session):
             send.mark.status = CommitStatus.ROLLED_BACK

@@ -108,7 +108,8 @@ class SqliteMark(SendMark):
         self.connection = connection
         self.file = ""
         """The database's file, or empty text for a database in memory."""
-        # A strong reference would keep a forgotten session, and its lock, from being collected.
+        # Refer to the transaction weakly. If the application forgets to close its session, a strong
+        # reference would keep the session alive, and so keep the database locked.
         self._transaction = None if transaction is None else weakref.ref(transaction)
         self._table = _open_tables[-1]
         self._id = secrets.randbits(63)
@@ -157,8 +158,10 @@ class SqliteMark(SendMark):
             return CommitStatus.COMMITTED if self._is_in_file() else self._without_row()
         if not self.connection.in_transaction:
             return CommitStatus.COMMITTED
-        # The row exists, and the connection has a transaction open. But that may be a later
-        # transaction, begun after the send's transaction has committed.
+        # The row exists, and the connection has a transaction open. That may be the send's own
+        # transaction, or a later one that began after the send was committed. To tell them apart,
+        # check whether a new connection to the file sees the row. For a database in memory, check
+        # whether SQLAlchemy's transaction has ended.
         is_committed = self._is_in_file() if self.file else self._has_transaction_ended()
         return CommitStatus.COMMITTED if is_committed else CommitStatus.OPEN
 
