@@ -177,8 +177,9 @@ def revoked_key(
         try:
             verifier.check_signer(signed.chain, now_ms, now_ms)
         except SenderCertificateNotValid:
-            # The certificate is not valid now, and that error hides whether it is also revoked. So
-            # check it again, as if it had signed at its last valid moment.
+            # `check_signer` has refused the certificate's dates, and so never reached its check for
+            # revocation. Call it again with the certificate's expiry as the time of signing, so
+            # that the dates pass.
             expiry = names.load(signed.chain[0]).not_valid_after_utc
             verifier.check_signer(signed.chain, dates.to_ms(expiry), now_ms)
     except SenderRevoked:

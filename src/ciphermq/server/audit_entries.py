@@ -45,8 +45,8 @@ _READS: Final[Mapping[FrameType, str]] = {
 }
 """The audit event for each kind of read-only request. Only administrators' requests are recorded.
 
-A program may send such requests every second. So their audit entries have the same rate limit as
-the entries of ordinary clients. Requests beyond that limit are only counted.
+An administrator's program may send such requests every second. So these audit entries are
+rate-limited, like the entries about ordinary clients. Requests beyond the limit are only counted.
 """
 
 

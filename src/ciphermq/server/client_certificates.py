@@ -163,9 +163,9 @@ class MonitoredClient(NamedTuple):
 def first_expiry_ms(clients: list[MonitoredClient], now_ms: int) -> int | None:
     """Return the earliest expiry of the clients' certificates, for the Prometheus alert rules.
 
-    The alert fires `_ALERT_MS` before this expiry, so a certificate that is valid for just a few
-    days would keep it firing all the time. To avoid that, a certificate that expires within
-    `_ALERT_MS` is left out until the broker itself begins to warn of its expiry.
+    The alert fires when this expiry is less than `_ALERT_MS` away. A short-lived certificate is
+    always that close to its expiry, and would keep the alert firing. So a certificate that expires
+    within `_ALERT_MS` counts only once the broker's own expiry warning for it has begun.
     """
     ends = (
         end_ms
@@ -376,10 +376,11 @@ def _in_use(
     if not any(each.renews(recorded, any_key=any_key) for each in shown):
         yield recorded
     for each in presented:
-        # A running client loads a renewed certificate and registers its key record again, but keeps
-        # the connection that it made with the old certificate. So the old certificate counts as in
-        # use only if a connection was made with it after that registration. Such a connection shows
-        # that another machine still has the old certificate.
+        # Leave out a certificate that the one in the client's key record has replaced. An open
+        # connection with the old certificate doesn't mean that it is still needed, because a
+        # running client keeps its connection after a renewal. But if a connection was made with the
+        # old certificate after the key record was stored, another machine still uses that
+        # certificate, so keep it.
         replaced = recorded.renews(each.certificate, any_key=any_key)
         if not replaced or each.connected_ms > key.entry.stored_ms:
             yield each.certificate

@@ -1,11 +1,13 @@
 """Makes clients fail over to another server of the cluster when this one can't serve them.
 
-A client tries the addresses of its URL in a random order. A server that can't reach its queues
-closes its connections. It also refuses a new connection if the client's HELLO says that the client
-has other servers to try. It accepts all other connections, since operators need the STATUS request.
-But once such a client asks for a queue, the server closes the connection after a short delay. While
-all servers are cut off, that delay acts as the clients' back-off. It also limits how often older
-clients, whose HELLO doesn't mention other servers, repeat their random choice.
+A client tries the addresses of its URL in a random order. When a server can't reach its queues, it
+closes its connections, and treats new connections as follows.
+
+If the client's HELLO says that it has other servers to try, the connection is refused. Any other
+connection is accepted, since operators need the STATUS request. But once that client asks for a
+queue, the server waits briefly and then closes the connection. The wait keeps clients from
+reconnecting in a tight loop, either because all servers are cut off, or because an older client
+keeps picking this server at random.
 
 A server that can't reach the catalog still serves most requests, and may be a client's only
 address, so it refuses no connection. When a client's requests fail, the server asks that client to
@@ -30,8 +32,8 @@ from ciphermq.transport.tls_connection import TlsConnection
 
 _OUTAGE_INTERVAL: Final = 0.25
 _CATALOG_INTERVAL: Final = 3.0
-"""While this server can't use the catalog but another server can, a refused client is asked to
-reconnect at most once in this many seconds.
+"""Seconds between checks whether this server has lost the catalog while another server still has
+it. If so, the clients whose requests were refused since the last check are asked to reconnect.
 """
 _MIN_CLOSE_DELAY: Final = 0.25
 _MAX_CLOSE_DELAY: Final = 4.0

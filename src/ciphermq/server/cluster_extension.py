@@ -109,8 +109,9 @@ def wants_shared_crls(settings: ServerSettings) -> bool:
 def missing_cluster_warnings(settings: ServerSettings) -> list[str]:
     """Return a warning for each setting that needs the cluster extension, if that is missing.
 
-    Such settings only have less effect, and don't prevent the start. For example, a single broker
-    may have its catalog in PostgreSQL without sharing it with other servers.
+    These are warnings and not errors, because the settings are still useful without the extension.
+    For example, a single broker may keep its catalog in PostgreSQL, although it can't share CRLs
+    through that database.
     """
     if has_cluster_extension():
         return []

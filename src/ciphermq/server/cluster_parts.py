@@ -11,16 +11,17 @@ from ciphermq.server.tls_reload import TlsReloader
 
 
 class ClusterMonitor(Protocol):
-    """Watches the system, such as RabbitMQ, in which several servers share their queues."""
+    """Monitors the shared store of a cluster's queues, such as RabbitMQ."""
 
     @property
     def cluster_id(self) -> str:
         """A name that all servers of this cluster have, and no other server."""
 
     def shared_batches(self, queue: str) -> int:
-        """Return the part of a queue's `messages_ready` that is in RabbitMQ.
+        """Return how many of a queue's batches are waiting in RabbitMQ.
 
-        Every server of the cluster includes that part in its own count.
+        All servers of the cluster share these batches, so each server includes them in the queue's
+        `messages_ready`.
         """
 
     def warnings(self) -> list[str]:
@@ -75,9 +76,12 @@ class EngineMove(Protocol):
         """
 
     async def finish_queues(self) -> None:
-        """Finish the queues that are partly moved, so that the move can be reversed cleanly.
+        """Wait for the partly moved queues to reach the new engine, and begin no other queue.
 
-        Clients are still being served during this call. `stop` is called next.
+        This is called when an operator asks for another move, usually back to the former engine,
+        while this move is still running. Waiting avoids leaving a queue's messages split between
+        the two engines. The wait ends early if the move stalls. Clients are still served during
+        this call, and `stop` is called next.
         """
 
     async def stop(self) -> None:

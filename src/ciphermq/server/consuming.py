@@ -239,11 +239,11 @@ class ConsumerHandler:
             self._early.pop(number, None)
             self._require_consume(frame.queue)
         if before is not None:
-            # `switches` counts how often the queue's deliveries went to a different consumer. A
-            # receiver compares this count with later ones, to learn whether it has the queue to
-            # itself. But if the queue has another consumer already, that consumer may go on taking
-            # messages without raising the count. So report one fewer in that case. The receiver
-            # then sees a change, and doesn't think that it is alone.
+            # `switches` counts how often the queue's deliveries went to a different consumer. The
+            # client watches this count to learn whether it is the queue's only consumer. But a
+            # consumer that was there before can go on taking messages without raising the count. So
+            # if there is one, report a count that is one too low. The client later sees an extra
+            # switch, and concludes that it is not alone.
             self._switches[number] = before.switches - bool(before.switches and before.consumers)
         return number
 
@@ -253,7 +253,10 @@ class ConsumerHandler:
         self._context.access.require(self._client, Action.CONSUME, self._context.queue(queue))
 
     def _is_undecided(self, queue: str) -> bool:
-        """Whether the client is refused a group's queue while its members can't be read."""
+        """Whether access to a group's queue is refused while the member list can't be read.
+
+        The client may in fact be a member, so the refusal is not final.
+        """
         return self._context.keys.members_unknown(queue) and not self._may_consume(queue)
 
     def _may_consume(self, queue: str) -> bool:

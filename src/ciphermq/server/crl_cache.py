@@ -69,9 +69,10 @@ def _read(paths: Iterable[Path], verifier: ChainVerifier) -> list[RevocationList
 def write_copy(copies: Sequence[Path], crls: Sequence[RevocationList]) -> None:
     """Write `crls` to the first path in `copies` that can be written.
 
-    A failure is only logged. If no copy exists yet, the failure is logged only at the debug level.
-    The broker writes the copy of its marker file (see `storage.marker`) to the same directories,
-    and has already warned at its start if that failed.
+    A failure is logged and not raised. It is a warning if an existing copy can't be updated, and
+    only a debug line if a new copy can't be created. In the second case a warning would be a
+    duplicate: the broker already warns at its start if it can write to none of these directories
+    (see `storage.marker`).
     """
     for path in copies:
         try:
@@ -116,9 +117,9 @@ def add_cached_crls(target: Path, settings: ServerSettings, config: Path) -> Non
     use_cached_crls(verifier, cache, copy_paths(settings, config))
     if verifier.revocation_lists is not before:
         crl_file.write(target, verifier.revocation_lists)
-    # CRLs that are not in use, such as those dated in the future, go into a separate file, and
-    # earlier releases refuse a backup that contains that file. So write it only if such a CRL
-    # revokes a certificate that the CRL in use doesn't.
+    # `target` is part of a backup. CRLs that are kept but not in use, such as those dated in the
+    # future, need a second file there, and earlier releases refuse a backup that has this file. So
+    # write the file only if one of those CRLs revokes a certificate that the CRL in use doesn't.
     if aside := [
         each
         for crl in verifier.revocation_lists

@@ -56,8 +56,8 @@ server, because the same network fault may make the catalog fail or hang too.
 def end_session(session: ClientSession) -> None:
     """Make a client reconnect, without counting a delivery attempt for its unacked messages."""
     session.drain(_NO_QUEUES)
-    # Close at once, and don't wait for the client to leave. A client doesn't publish to another
-    # server while it waits for a confirm from this one.
+    # Close the connection at once. A client that is waiting for a confirm from this server would
+    # otherwise keep waiting, instead of publishing to another server.
     session.connection.close(_NO_QUEUES, Unavailable.code)
 
 

@@ -170,10 +170,10 @@ class KeyDirectory:
 
         Returns whether the record is now stored.
 
-        A thief of the client's former key may have signed a record with the highest possible
-        version, which would block the client's name for good. The catalog only accepts rising
-        versions, so it is told that the new record has the stored version plus one. The catalog's
-        version is then higher than the version inside the signed record.
+        The catalog accepts only rising versions. So a thief of the client's former key could block
+        the client's name for good, by registering a record with the highest possible version. To
+        get past such a record, this method stores the new one under the catalog's current version
+        plus one, instead of under the version that the client has signed.
         """
         stored = await self._catalog.get_key(client)
         if stored == record:
@@ -187,10 +187,10 @@ class KeyDirectory:
     def _supersedes(self, record: bytes, stored: bytes, now_ms: int) -> bool:
         """Whether `record` may replace `stored`, although the catalog refused its version.
 
-        The version under which the catalog stores a record can be higher than the version inside
-        the signed record (see `_put_after_former_key`). So `record` may replace `stored` if the
-        version inside `record` is higher than the one inside `stored`. It also may if `stored` is
-        no longer valid and was signed by another key.
+        It may in two cases. The first is that the version signed in `record` is higher than the
+        version signed in `stored`. The catalog can refuse such a record, because it may have filed
+        `stored` under a higher version than the signed one (see `_put_after_former_key`). The
+        second is that `stored` is no longer valid, and was signed with another key than `record`.
         """
         new, old = keyrecord.parse(record), keyrecord.parse(stored)
         if new.record.version > old.record.version:
@@ -303,9 +303,10 @@ class KeyDirectory:
                 stored = await self._catalog.group_versions()
                 for group in stored.keys() | self._groups.keys():
                     known = self._groups.get(group)
-                    # A deleted group of clients still has a row in the catalog, but is not in
-                    # `_groups`. For such a group, use the version that the previous pass of this
-                    # loop saw. Otherwise the group would look changed in every pass.
+                    # Compare the catalog's version with the version in memory. A deleted group
+                    # keeps its row in the catalog, but has no entry in memory. So compare its
+                    # version with the one from the previous pass (`before`), or the group would
+                    # look changed in every pass.
                     if stored.get(group) != (known.version if known else before.get(group)):
                         self._unread.add(group)
                 before = stored
@@ -344,8 +345,9 @@ class KeyDirectory:
     async def restore_group_queues(self) -> None:
         """Recreate the queues of groups whose key records survived a loss of the journal.
 
-        Registering a group would create its queue too. But the group's owner sees that the broker
-        still has the record, and so doesn't register the group again.
+        Normally a group's queue is created when its owner registers the group's key record. But the
+        owner doesn't register a record again while the broker still has it, so the broker must
+        recreate the queue itself.
         """
         for group in list(self._groups) if self._lost_names.recovering else ():
             if self._engine.queue(group) is None:
@@ -427,11 +429,14 @@ class KeyDirectory:
     ) -> bool:
         """Replace the stored record `expected` with a verified one; return whether that worked.
 
-        A group record's version is a timestamp. A thief of the owner's key may have signed a
-        version far in the future, and that must not block the group's name after the group is
-        deleted. The catalog only accepts rising versions, so in this case it is told that the new
-        record has the stored version plus one. The catalog's version is then higher than the
-        version inside the signed record.
+        The catalog refuses a version that is not higher than the stored one, even after the group
+        was deleted. A group record's version is a timestamp, so a thief of the owner's key could
+        block the group's name for good by signing a version far in the future.
+
+        To prevent that, a refused record is stored anyway in two cases, under the catalog's version
+        plus one. The first is that the owner creates a deleted group again: the new record is dated
+        now, and the catalog's version lies in the future. The second is a later update of such a
+        group: the new record's signed version is higher than the signed version in `expected`.
         """
         group = new.group
         try:

@@ -191,8 +191,9 @@ class LostNames:
     async def make_way(self, name: str) -> None:
         """Free `name` for the inbox of a client or group, by deleting any ordinary queue so named.
 
-        Such a queue can only exist if the broker has lost both its data and its list of names. With
-        the list, the broker would have refused to declare that queue.
+        After a loss of data, the broker normally reserves the names of former inboxes, using a
+        saved list of names. If that list was lost too, another client may have declared an ordinary
+        queue with an inbox's name. This method does nothing in any other situation.
         """
         awaited, info = self._recovery(), self._engine.queue(name)
         if awaited is None or awaited.complete or info is None or info.spec.inbox:
@@ -239,7 +240,8 @@ class LostNames:
             return error
         for kind, name, inbox in _needs(wanted):
             info = self._engine.queue(name) if kind == "queue" else None
-            # The inbox exists, but its key record may not be stored yet.
+            # An inbox is created before its key record is stored. So even if the inbox exists, a
+            # request that needs the record may have to wait.
             if info is not None and info.spec.inbox:
                 waits = isinstance(wanted, frames.KeyGet) or not self._has_inbox(name)
             elif inbox or not self._exists(kind, name):
@@ -293,9 +295,9 @@ class LostNames:
                         await in_thread(write_names, places, names)
                     written[index] = names
                 except OSError as error:
-                    # Don't warn if none of the directories is writable. The broker writes the copy
-                    # of its marker file (see `storage.marker`) to the same directories, and has
-                    # already warned that this failed.
+                    # Warn only once, and not at all if the directories are read-only or missing.
+                    # That warning would be a duplicate: the broker already warns at its start if it
+                    # can write to none of these directories (see `storage.marker`).
                     if not failed and error.errno not in (errno.EROFS, errno.EACCES, errno.ENOENT):
                         _log.warning(
                             "the list of queues and exchanges can't be written", reason=str(error)

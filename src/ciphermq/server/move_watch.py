@@ -71,9 +71,8 @@ def abandon_move(file: MoveFile, error: Exception) -> bool:
             return False  # the move is complete, so the former engine has no queues
         file.abort(reason)
     except (CipherMQError, OSError) as problem:
-        # A full disk may be the reason both why the new engine failed to start, and why this file
-        # can't be written. Only log the error, because clients must still be able to consume their
-        # messages.
+        # The disk may be full, which could also be why the new engine failed to start. Log the
+        # error and go on, because clients must still be able to consume their messages.
         _log.error(
             "the file that records the move of the queues can't be written", reason=str(problem)
         )

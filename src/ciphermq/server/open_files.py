@@ -48,8 +48,9 @@ def connections_possible(wanted: int) -> int:
 def allow_all_open_files() -> None:
     """Raise the limit of open files as far as allowed.
 
-    libzmq accepts connections by itself, so the broker can't count or refuse ZeroMQ connections
-    that stay silent. It therefore can't know how many descriptors it needs.
+    This is for a broker that listens for ZeroMQ, and so can't know how many descriptors it needs.
+    libzmq accepts connections by itself, and the broker can neither count nor refuse those that
+    stay silent.
     """
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     if soft != resource.RLIM_INFINITY:

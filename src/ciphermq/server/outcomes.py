@@ -33,7 +33,8 @@ def to_refusal(error: BaseException, client: str) -> Refused:
     if isinstance(error, JournalFailed):
         return Unavailable(f"the broker's journal has failed: {error}")
     if isinstance(error, CatalogError):
-        # Clients must not learn the database's address and user name.
+        # The error's text may contain the database's address and user name, which clients must not
+        # learn. So log the text, and send the client a general message.
         _log.error("a request failed", client=client, reason=str(error))
         return Unavailable("the broker can't use its catalog for this; its log has the reason")
     _log.error("a request failed", client=client, exc_info=error)

@@ -157,10 +157,11 @@ class PublishHandler:
             # broker's own clock is not at fault.
             clock.check()  # the clock may have jumped within the last second
             now_ms, back_ms = self._context.now_ms(), clock.set_back_ms
-            # If the broker's clock is in doubt, answer `Unavailable`, so that the sender retries.
-            # If the doubt is that the clock was set back, do so only if the batch's times would
-            # have been acceptable before the clock was set back. Otherwise the retries would block
-            # the sender's Outbox for nothing.
+            # Answer `Unavailable`, which makes the sender retry, if the broker's clock may be the
+            # wrong one. That is so if no client has confirmed the clock since the start (expiry is
+            # then paused). It is also so if the clock was set back, and the batch would have been
+            # accepted at the former time. In other cases retries would only block the sender's
+            # Outbox.
             if clock.expiry_paused or (back_ms and _is_timely(header, now_ms + back_ms)):
                 raise Unavailable(f"{error}; the broker's clock may be the wrong one") from error
             _check_times(header, now_ms, clock.unconfirmed_ms)

@@ -56,7 +56,8 @@ def _invalid_crl(state: TlsState, authority: x509.Certificate, now_ms: int) -> s
     """
     if not state.in_context:
         return None
-    # A renewed CA certificate has the key of the former one, and shares its CRL.
+    # Find the CA's CRL by name and key, and not by certificate. A renewed CA certificate has the
+    # same key as its predecessor, and shares its CRL.
     key = authority.public_key()
     # If the CA renews certificates automatically, OpenSSL is told to ignore dates, and our own
     # verifier checks them. So look at the verifier's CRLs in that case.

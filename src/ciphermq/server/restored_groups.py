@@ -1,10 +1,9 @@
 """Withholds a group's key record after a restore from a backup, if it could endanger a sender.
 
-A member that joined the group after the backup has the group key that the restored record names,
-but the record doesn't list that member's certificate. If that member's identity is stolen and its
-certificate revoked, a sender can't tell from the record that the thief has the group key. So if a
-sender knows of a revocation that is newer than the restored record, it must wait until the group's
-owner has signed a new record.
+Senders normally notice that a group key may be stolen, because the group's record lists a member
+whose certificate is revoked. A restored record can hide that: a member that joined after the backup
+has the group key, but is not listed. So if a sender knows of any revocation that is newer than the
+restored record, the broker withholds the record until the group's owner has signed a new one.
 """
 
 from __future__ import annotations

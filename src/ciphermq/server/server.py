@@ -303,8 +303,8 @@ class Server:
             await self.context.keys.load_groups()
             await in_thread(self.audit.open)
             if self._sharing is not None:
-                # Another server's CRL may replace an expired one of ours, so check the CRLs' dates
-                # only after comparing.
+                # First fetch any newer CRLs from the other servers, and only then check the dates.
+                # A newer CRL may replace an expired one that would stop the start.
                 await self._sharing.compare()
                 self._tls.current.check_start(self._settings.tls.cert_path, self._now_ms())
             else:
@@ -317,9 +317,10 @@ class Server:
                 # have taken minutes.
                 await self._sharing.compare()
             directory = self._settings.storage.directory
-            # Clients learn of a loss of data from a change of the broker's store id. So a restore
-            # or repair changes that id, but only with the embedded engine. All servers of a cluster
-            # need the same id, and restoring one of them doesn't affect the queues in RabbitMQ.
+            # A restore or repair may have lost messages. Clients learn of that from a change of the
+            # broker's store id, so include the id of the last restore or repair in it. Don't do
+            # that in a cluster: all of its servers need the same store id, and restoring one server
+            # doesn't affect the queues in RabbitMQ.
             if self._settings.engine.kind == "embedded":
                 self.context.lost_names.note_loss(last_loss(directory))
             self.context.lost_names.start(directory, catalog.identity, engine.journal_id())

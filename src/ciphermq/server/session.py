@@ -87,9 +87,9 @@ class Session:
         self._writable = asyncio.Event()
         self._closing = False
         self._other_clock_ms: int | None = None
-        """The client's time minus the broker's monotonic time, if the client's clock disagreed with
-        the time that the broker sent in its HELLO. This is None if the clocks agreed, and again
-        once the broker's clock has been corrected.
+        """The offset of the client's clock from the broker's monotonic clock, in ms. It is kept
+        only while the two sides disagree about the time of day, so that `follow_clock` can notice
+        when the broker's clock has been corrected. Otherwise it is None.
         """
         self.publishing = PublishHandler(
             context, connection, client, self._read_pause, self._close_if_done, self._fail
@@ -200,9 +200,9 @@ class Session:
         client_ms = self._context.engine.clock.steady() + self._other_clock_ms
         if abs(client_ms - self._context.now_ms()) <= limits.CLOCK_SKEW * 1000:
             self._other_clock_ms = None
-            # Put the corrected time into the RECONNECT frame too. The client would normally learn
-            # it from its next HELLO, but may be unable to reconnect until the CA has replaced a CRL
-            # that is dated in the future.
+            # Send the corrected time in the RECONNECT frame, and don't rely on the next HELLO. The
+            # client may be unable to reconnect for a while: if the CRL was issued under the wrong
+            # clock, it is now dated in the future, and the CA must first replace it.
             reason = "the broker's clock was corrected"
             self.connection.send(Reconnect(reason=reason, now_ms=self._context.now_ms()))
 

@@ -190,9 +190,9 @@ class TlsReloader(Reloader):
             return state
         write_copy(self._copies, crls)
         try:
-            # Write the CRLs that are kept but not in use, such as those dated in the future, to
-            # their own file first. One of them may have been in use until now. The cache then has
-            # its only copy, which writing the cache overwrites.
+            # Some CRLs are kept but not in use, such as those dated in the future. Write them to
+            # their own file before overwriting the cache. One of them may have been in use until
+            # now, and the old cache then holds its only copy on disk.
             write_set_aside(self._cache, self._copies, crls)
             crl_file.write(self._cache, crls)
             self._on_disk = crls
@@ -219,8 +219,9 @@ class TlsReloader(Reloader):
         # Use a thread, because the files may be on a disk that hangs.
         stamps = await asyncio.to_thread(self._stamps)
         same = stamps == self._seen and not requested
-        # Files that were refused are tried again: permissions, clock or disk may have been
-        # repaired.
+        # Skip unchanged files, unless a stored CRL is now due to come into use, or the files were
+        # refused last time. The cause of a refusal (permissions, clock or disk) may have been
+        # repaired since.
         if same and self._refused is None and not self._has_due_crl():
             return False
         self._seen = stamps
@@ -246,8 +247,8 @@ class TlsReloader(Reloader):
     def _has_due_crl(self) -> bool:
         """Whether the CRL in use should now be replaced by one that has become valid meanwhile.
 
-        The other CRL is in the file `crl_path`, or was kept for later, for example because it was
-        dated in the future.
+        The replacement can be a CRL in the file `crl_path`, or a CRL that the verifier has kept for
+        later because, for example, it was dated in the future.
         """
         in_use = self.current.verifier.revocation_lists
         return (
@@ -324,10 +325,10 @@ class TlsReloader(Reloader):
         """
         new = load(self._files, tls_1_2=self._tls_1_2, renewed=self._renewed)
         of_files, now_ms = new.verifier, self._now_ms()
-        # A server with a CRL cache may be using newer CRLs than those in the file `crl_path`, so
-        # the file's CRLs may have expired without harm. That must not stop a new certificate from
-        # being loaded. So such a server checks the dates only further below, after it has merged in
-        # the CRLs in use.
+        # Without a CRL cache, check the files' own dates now. A server with a cache may be using
+        # newer CRLs than those in the file `crl_path`, so an expired CRL in that file must not stop
+        # the reload. Such a server checks the dates only below, after the CRLs in use have been
+        # merged in.
         if self._cache is None:
             new.check_dates(self._files.cert_path, now_ms)
         new = new._replace(verifier=of_files.copy())
@@ -355,7 +356,8 @@ class TlsReloader(Reloader):
     def _stamps(self) -> _Stamps:
         files = self._files
         paths = (files.cert_path, files.key_path, files.ca_cert_path, files.crl_path)
-        # Which certificate is used also depends on the time of day.
+        # Also stamp the certificate file that should be in use now. That choice can change although
+        # no file does, for example when a renewed certificate becomes valid.
         in_use = certificate_in_use(files, self._renewed)
         return tuple(stamp(path) for path in (*paths, self._renewed, in_use))
 

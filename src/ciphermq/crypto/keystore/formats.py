@@ -44,7 +44,7 @@ def explain(path: Path) -> str:
 
 
 def is_behind_another(certificate: Path, key: Path, passphrase: str | None) -> bool:
-    """Return whether the file `certificate` has the certificate for `key`, but not first."""
+    """Return whether the certificate for `key` comes after another in the file `certificate`."""
     secret = passphrase.encode() if passphrase is not None else None
     with suppress(OSError, ValueError, TypeError, UnsupportedAlgorithm):
         public_key = serialization.load_pem_private_key(key.read_bytes(), secret).public_key()

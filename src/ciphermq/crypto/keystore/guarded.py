@@ -68,8 +68,9 @@ class Guarded(Generic[K, V]):
     def kept_at_forks(self) -> Self:
         """Acquire the lock around each fork, so that no other thread holds it at that moment.
 
-        That thread would not exist in the child, so nothing there would release the lock. The fork
-        hooks can't be removed, so use this only for maps that live as long as the process.
+        If another thread held the lock during a fork, the lock would stay locked for ever in the
+        child, where that thread doesn't exist. This method registers fork hooks, which can't be
+        removed, so use it only for maps that live as long as the process.
 
         Returns:
             This map.

@@ -310,9 +310,10 @@ class Authority(CaDirectory):
         *,
         new: bool,
     ) -> Authority:
-        # A CRL can ask clients to put the CRL's number into a header of each batch. By default,
-        # only the CRLs of a newly created CA do that. The clients of an imported CA may include
-        # receivers of older releases, which would pass that header on to the application.
+        # With `number_in_batches`, the CRL asks clients to put the CRL's number into a header of
+        # each batch. We switch that on for a newly created CA, but not for an imported one. An
+        # imported CA's clients may include receivers of older releases, which would pass the
+        # unknown header on to the application.
         issuer = profiles.Issuer(certificate, key)
         first = profiles.revocation_list(issuer, 1, (), now_ms, number_in_batches=new)
         with disk.new_directory(path) as directory:
@@ -619,10 +620,12 @@ def check_companion(
 ) -> tuple[str, _PublicKey]:
     """Check that a client's two requests belong together. Return its id and its TLS-only key.
 
-    `request` asks for the signing certificate, and must name the key of `companion`, which asks for
-    the TLS-only certificate. Raises `CertificateError` if it doesn't. Without this check, somebody
-    who forwards the file could put their own key beside a genuine request, and then connect as the
-    client.
+    `request` asks for the signing certificate, and `companion` for the TLS-only certificate. Raises
+    `CertificateError` unless both have the same client id, and `request` contains the digest of the
+    key in `companion`.
+
+    The two requests travel to the CA in one file. Without this check, somebody who forwards that
+    file could replace `companion` with a request for their own key, and then connect as the client.
     """
     # `request` contains a digest of the key of `companion`. Verify the signature of `request`
     # first, or somebody could have replaced that digest.

@@ -37,10 +37,11 @@ def replace(path: Path, new: x509.Certificate) -> None:
     if present is not None and present != new and holder_of(present) == holder_of(new):
         begin_ms, end_ms = dates.validity_ms(present)
         served_ms = dates.validity_ms(new)[0] - begin_ms
-        # The replaced certificate normally becomes the fallback. But a wrong clock can cause two
-        # renewals in quick succession, which are both dated in the future. The existing fallback is
-        # then the only valid certificate, and must be kept. So overwrite it only with a certificate
-        # that has been in use for a while.
+        # The replaced certificate normally becomes the fallback, which is used while the new
+        # certificate is not valid yet. But a wrong clock can cause two renewals in quick
+        # succession, both dated in the future. The existing fallback is then the only valid
+        # certificate. So overwrite the fallback only with a certificate that has been in use for a
+        # while.
         has_served = served_ms >= min(dates.DAY_MS, (end_ms - begin_ms) // 4)
         if has_served or former is None or holder_of(former) != holder_of(new):
             _write(_former_path(path), present)

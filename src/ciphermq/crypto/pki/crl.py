@@ -96,12 +96,16 @@ class RevocationList:
 
     @property
     def ders(self) -> list[bytes]:
-        """The DER encodings of this CRL and of the CA's other CRLs in `set_aside`."""
+        """The DER encoding of each CRL that this object combines, with the CRL in use first."""
         return [part.der for part in self.parts]
 
     @property
     def latest(self) -> RevocationList:
-        """The CRL with the highest number, among this one and those in `set_aside`."""
+        """The highest-numbered of the CRLs that this object combines.
+
+        `parts` lists them: the CRL in use, and any other CRLs of the same CA that are kept for
+        their revocations or for later use.
+        """
         return max(self.parts, key=lambda part: part.number)
 
     def joined(self, set_aside: Sequence[RevocationList]) -> RevocationList:
@@ -184,11 +188,11 @@ def _points(crl: x509.CertificateRevocationList) -> frozenset[str]:
 
 
 def _covers_all_clients(found: x509.ExtensionType) -> bool:
-    """Return whether `found` is a scope extension that leaves the CRL valid for all clients.
+    """Return whether the CRL extension `found` is a harmless "issuing distribution point".
 
-    The extension "issuing distribution point" can restrict a CRL to some certificates, or to some
-    reasons for revocation. It is harmless if it only names the CRL's address, or only excludes CAs'
-    certificates. For any other extension, the result is False.
+    That extension can restrict a CRL to some certificates, or to some reasons for revocation, and
+    the CRL might then omit a revoked client. The extension is harmless if it only names the CRL's
+    address, or only excludes CAs' certificates.
     """
     return isinstance(found, x509.IssuingDistributionPoint) and not (
         found.only_contains_ca_certs

@@ -36,7 +36,10 @@ def read(path: Path, authorities: Sequence[x509.Certificate]) -> list[Revocation
 def signed_by(
     ders: Iterable[bytes], authorities: Sequence[x509.Certificate]
 ) -> list[RevocationList]:
-    """Return the CRLs that one of `authorities` has signed. The others may be from former CAs."""
+    """Parse and return those CRLs in `ders` that one of `authorities` has signed.
+
+    Any other CRL is skipped without an error, because it may be from a CA that was trusted earlier.
+    """
     found = []
     for der in ders:
         with contextlib.suppress(RevocationListStale):

@@ -79,10 +79,12 @@ class Enrolment(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     def recovers(self, expired_ms: int) -> bool:
         """Return whether the last ``ca renew --recover`` covers a certificate with this expiry.
 
-        That command covers the certificates that have expired, or that expire within a day after it
-        has run. They can then be renewed, but only during the grace period, which the caller
-        checks. The extra day is for clients that could not ask for a renewal because the broker's
-        own certificate had expired. Such a client's certificate may expire before the next
-        scheduled ``ca renew``.
+        An operator runs that command to allow the renewal of expired certificates. It covers every
+        certificate that expires no later than one day after the command was run. The caller must
+        check separately that the certificate's grace period is not over.
+
+        The extra day helps after the broker's own certificate has expired. Clients could not ask
+        for renewals during that outage, so their certificates may expire before the next scheduled
+        ``ca renew``.
         """
         return expired_ms <= self.recovered_ms + dates.DAY_MS

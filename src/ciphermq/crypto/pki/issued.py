@@ -145,11 +145,10 @@ class IssuedCertificates:
 
     def _refresh(self) -> None:
         """Reload the index if other processes have issued certificates since the last call."""
-        # To detect a change, `_state` returns both the index's size and the directory's
-        # modification time, because neither reveals every change. The index's size grows with each
-        # certificate that this release issues, even if two certificates come too quickly for the
-        # modification time to differ. Older releases don't write the index, but their certificates
-        # change the directory's modification time.
+        # `_state` returns the index file's size and the directory's modification time. We need both
+        # to notice every new certificate. The modification time may stay the same if two
+        # certificates are issued in quick succession. The index's size stays the same if an older
+        # release issues the certificate, because older releases don't write the index.
         state = self._state()
         if state is not None and state == self._seen:
             return

@@ -162,8 +162,8 @@ def derived(name: str) -> str:
 def _id_from_alternative_names(certificate: x509.Certificate) -> str | None:
     """Return the client id that the certificate's subject alternative names give.
 
-    Return None if they give none, or if they don't matter because the subject has a valid client id
-    as its CN, or has several CNs.
+    Return None if the alternative names give no id. Also return None if the certificate's subject
+    has several common names (CNs), or has one CN that is itself a valid client id.
     """
     common = [str(each.value) for each in certificate.subject.get_attributes_for_oid(_CN)]
     if len(common) > 1 or (common and ids.is_client_id(common[0])):
@@ -307,9 +307,9 @@ def _check_is_client(certificate: x509.Certificate, name: str, usage_required: b
         if usage_required:
             raise CertificateError(f"the certificate of {name!r} names no usage (clientAuth)")
         return
-    # A client's certificate may have the usage serverAuth as well as clientAuth, because the CAs
-    # Vault and step-ca issue both by default. A broker's own certificate is refused separately, by
-    # `check_not_server`.
+    # Require clientAuth, but don't refuse a certificate that has serverAuth too: the CAs Vault and
+    # step-ca issue both usages by default. `check_not_server` separately stops a client from using
+    # the broker's own certificate.
     if ExtendedKeyUsageOID.CLIENT_AUTH not in usages:
         if ExtendedKeyUsageOID.SERVER_AUTH in usages:
             raise CertificateError(f"{name!r} has a server's certificate, which is no client's")

@@ -121,10 +121,13 @@ def decide(authority: Authority, data: bytes, now_ms: int) -> RenewalOutcome:
 def is_known(certificate: x509.Certificate, history: Sequence[x509.Certificate]) -> bool:
     """Return whether the CA has a record of `certificate`, or of a later one for its holder.
 
-    `history` comes from `history_of`. A CA that was restored from a backup may have no record of
-    `certificate`, and the operator then issues a later one by hand. The holder still has only
-    `certificate`, and uses it to ask for a renewal. That request must be accepted, so that the
-    holder gets the later certificate through the broker.
+    `history` is the result of `history_of` for `certificate`.
+
+    A later certificate counts because of restores. After the CA is restored from a backup, it may
+    have no record of a certificate that is in use, so the operator issues a later one by hand. The
+    holder doesn't have the later certificate yet, and asks for a renewal with the unrecorded one.
+    The CA must accept that request, so that the later certificate reaches the holder through the
+    broker.
     """
     return any(each == certificate or is_later(each, certificate) for each in history)
 
@@ -132,8 +135,8 @@ def is_known(certificate: x509.Certificate, history: Sequence[x509.Certificate])
 def _check_genuine(authority: CaDirectory, request: RenewalRequest) -> None:
     """Raise `CertificateError` unless the request is genuine.
 
-    This CA must have issued its certificates, all to one holder, and that holder must have signed
-    the request.
+    Every certificate in the request must have been issued by this CA, and to the same client or
+    server. That client or server must also have signed the request.
     """
     if not all(names.issued_by(each, authority.certificate) for each in request.certificates):
         raise CertificateError("the request has a certificate that this CA has not issued")

@@ -105,9 +105,10 @@ class ChainVerifier:
         self.authorities = tuple(_load_authority(der) for der in ca_ders)
         self.dedicated = dedicated
         if dedicated and any(map(profiles.is_own_ca, self.authorities)):
-            # With `dedicated`, a certificate's key usage is not checked and the CRL is optional.
-            # That is unsafe for a CA that CipherMQ has made. Certificates that it has issued only
-            # for TLS could then sign batches, and a broker could withhold the CA's CRL for ever.
+            # With `dedicated`, a client's certificate may sign without having the key usage for
+            # signing, and the CA needs no CRL. That is unsafe for a CA that CipherMQ has made: its
+            # TLS-only certificates could then sign batches, and a broker could withhold its CRL for
+            # ever.
             raise CertificateError(
                 "dedicated_issuer is for CAs such as cert-manager's, but a CA that `ciphermq init` "
                 "made is trusted here: remove the setting, or that CA from ca.crt"
@@ -222,11 +223,12 @@ class ChainVerifier:
     def _of_trusted_cas(
         self, crls: Iterable[RevocationList]
     ) -> tuple[list[RevocationList], list[RevocationList]]:
-        """Return those of `crls` that this verifier's CAs have signed, and any detached extras.
+        """Return the CRLs in `crls` that this verifier's CAs have signed, in two lists.
 
-        A CRL that was verified with a different copy of its CA's certificate has to be parsed
-        again. That detaches the CA's other CRLs, which it carried in `RevocationList.set_aside`. So
-        the result has two lists: the CRLs themselves, and the CRLs that were detached from them.
+        Each object in `crls` is a main CRL, and may carry further CRLs of the same CA in its
+        attribute `set_aside`. The first list has the main CRLs. If an object's CA certificate is
+        not one of ours, its main CRL is parsed again with our CAs, and the new object carries no
+        further CRLs. So that these further CRLs are not lost, they are returned in the second list.
         """
         found, aside = [], []
         for crl in crls:

@@ -114,10 +114,10 @@ class RowKey:
         Raises `RowForged` if another client has made the key. Otherwise raises the same errors as
         `open_batch`.
         """
-        # The row key may have been made while the clock was ahead, so its batch may be dated in the
-        # future. It is still the client's own key, so accept that date by passing it as
-        # `published_ms`. The client's certificate must still be valid at that date, and must not be
-        # revoked now.
+        # The row key is stored as a sealed batch. If the clock was ahead when the key was made,
+        # that batch is dated in the future, and `verify_batch` would normally refuse it. Passing
+        # the batch's own date as `published_ms` skips that refusal. The client's certificate is
+        # still checked: it must be valid at that date, and must not be revoked now.
         batch = verify_batch(
             sealed,
             receiver=name,

@@ -330,8 +330,10 @@ class Access:
     def rule_for(self, client: str, action: str, resource: Resource) -> str:
         """Return the text of an access rule that would grant `action` to `client`.
 
-        A client's first rule normally takes away the rights that it has as an owner. So the
-        suggested rule sets `keep_ownership` where that is needed.
+        As soon as an ordinary rule names a client, that client loses the rights that it had as the
+        owner of queues and exchanges. So if no rule restricts the client yet, the suggested rule
+        sets `keep_ownership`. A rule for ``dead-letter`` doesn't need that, because it restricts
+        nobody.
         """
         kind = _OBJECT[resource.kind]
         target = kind if kind == "broker" else f"{kind}:{_lasting_name(resource)}"
@@ -375,7 +377,7 @@ class Access:
         return client in self._named
 
     def has_object(self, kind: str, name: str) -> bool:
-        """Whether a rule names this queue or exchange, other than by ``*`` alone."""
+        """Whether any rule's pattern matches this queue or exchange, ignoring the pattern ``*``."""
         objects = (each for rule in self._rules for each in rule.objects if each.name != "*")
         return any(each.kind == kind and matches(each.name, name) for each in objects)
 
@@ -388,9 +390,10 @@ class Access:
             decision = self.explain(client, action, resource)
             rule = f"; a rule that would allow it: {decision.rule}" if decision.rule else ""
             reason = decision.reason
-            # A missing queue may be the queue of a client group that was never created, so add a
-            # hint about that. A client that is restricted by access rules must not learn whether
-            # the queue exists. So such a client gets the hint even if the queue exists.
+            # If the queue doesn't exist (it then has no owner), its name may be that of a client
+            # group which nobody has created, so add a hint about that. A client that is restricted
+            # by access rules gets the hint for existing queues too. Otherwise the hint would tell
+            # that client which queues exist.
             if not resource.owner or self.has_rules(client):
                 reason += _missing_group_hint(action, resource)
             raise AccessRefused(f"{client!r} may not {action.value} {resource}: {reason}{rule}")
@@ -460,8 +463,9 @@ def _is_of_topic(resource: Resource) -> bool:
 def _names(resource: Resource) -> tuple[str, ...]:
     """Return the names against which an access rule's pattern is matched for this resource.
 
-    A subscriber's queue for a topic has a second name, its name up to the first slash. So a rule
-    for the subscriber's inbox also covers its topic queues.
+    Usually that is just the resource's own name. For a subscriber's topic queue, the part of the
+    name before the first slash is returned too. That part is the name of the subscriber's inbox, so
+    a rule for the inbox also covers the subscriber's topic queues.
     """
     if _is_of_topic(resource):
         return resource.name, resource.name.partition("/")[0]

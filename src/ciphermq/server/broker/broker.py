@@ -596,9 +596,9 @@ class Broker:
         for held in self.state.deliveries.overdue(now, _SWEEP):
             queue = held.entry.queue
             # An exclusive consumer may process messages with different ordering keys in parallel,
-            # and so settle them out of order. A delivery may then have timed out only because it
-            # waited for an earlier message with the same key. So blame the timeout only on the
-            # queue's oldest unacked delivery.
+            # while messages with the same key wait for each other. So any delivery but the oldest
+            # may have timed out without the consumer having started on it. Mark such a delivery as
+            # `waited`, so that the timeout doesn't count against its messages.
             waited = queue.exclusive and held.tag > stalled.setdefault(
                 queue, next(iter(queue.held))
             )
@@ -710,10 +710,10 @@ class Broker:
         as in `StoredBatch`.
         """
         state = self.state
-        # A moved batch is written as a COPY record, and such a record needs a sequence number for
-        # its batch. That is normally the number of the record that published the batch, but there
-        # is no such record here. So we first append an empty ACK, which has no effect except to
-        # provide a number.
+        # The batch needs a sequence number, which is normally the number of the journal record that
+        # published it. A batch from another engine has no such record, and the COPY record that
+        # will store it must already contain the number. So we first append an empty ACK record,
+        # which has no effect, and use that record's number.
         seq = state.append(RecordKind.ACK, AckRecord(0, 0, b""))
         batch = state.add_batch(seq, *fields)
         entry = QueueEntry(batch, queue, seq, live, live, history)

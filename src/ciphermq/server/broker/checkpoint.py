@@ -95,10 +95,10 @@ class Collector:
         self._topology = topology.snapshot()[1]
         self._pages = pager.summaries()
         self._ended = state.payloads.ended()
-        # The deduplication table is divided into slices, and each slice remembers the number (lsn)
-        # of the journal record that stores it. Save these numbers now: compaction may write a slice
-        # to the journal again while this checkpoint is being made, and a crash could lose that
-        # newer record.
+        # The deduplication table is divided into slices, and each slice has the number (lsn) of the
+        # journal record that stores it. Copy these numbers now. While the checkpoint is being made,
+        # compaction may write a slice to the journal again, which changes its number. The
+        # checkpoint must not refer to that newer record, because a crash could lose it.
         self._slices = [(slice_, slice_.lsn) for slice_ in state.dedup.closed()]
         self._left = dict(state.batches)
         self._rows: dict[Queue, list[PageRow]] = {}

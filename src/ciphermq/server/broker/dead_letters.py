@@ -151,9 +151,9 @@ class DeadLetters:
             return targets
         dead = self._topology.dead_queue(queue)
         if dead.spec.owner != spec.owner:
-            # Another client owns this queue's dead-letter queue. `guard` applies the access rules
-            # to that case, and is called here only so that it can report it. Ignore its answer,
-            # because the messages have no other place to go.
+            # The dead-letter queue belongs to another client, which operators should know. So call
+            # `guard`, the access check, which logs a warning if the rules don't allow this. Ignore
+            # its answer, because the messages have no other place to go.
             self.guard(spec, dead.spec)
         return [dead]
 

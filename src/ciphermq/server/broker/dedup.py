@@ -64,8 +64,8 @@ the tag's lowest bit in the hash. The bits that choose the entry's bucket all li
 """
 _NUMBER: Final = 0xFFFFFFFF
 _SHORT: Final = 8 * _ENTRY
-"""Adding to a bucket of the index first removes its expired entries, but only if the bucket is
-longer than this many bytes.
+"""When an entry is added to a bucket of the deduplication index, the bucket's expired entries are
+removed first. That clean-up is skipped for a bucket of at most this many bytes.
 """
 _BUCKET_ENTRIES: Final = 32
 """The approximate number of entries in a bucket of the index when the table is full."""

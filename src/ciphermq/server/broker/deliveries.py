@@ -255,8 +255,9 @@ class Deliveries:
         for held in self.timeouts.due(now, most):
             consumer = held.consumer
             if held.deadline_ms <= now and consumer is not None and held.tag > consumer.settled_tag:
-                # This delivery has waited at the consumer behind an older one. So its timeout runs
-                # from when the consumer was last active, and not from when it was sent.
+                # The consumer has settled nothing in this delivery or a later one, so it may still
+                # have been busy with older deliveries. So count the timeout from the consumer's
+                # last activity, and not from when this delivery was sent.
                 held.deadline_ms = max(held.deadline_ms, consumer.heard_ms + held.timeout_ms)
             if held.deadline_ms <= now:
                 held.filed_ms = 0
@@ -276,8 +277,9 @@ class Deliveries:
     def forget_late(self, owner: object, tag: int, bits: Bitmap | None) -> None:
         """Note that the consumer has nacked the messages `bits` of a timed-out delivery.
 
-        A late ack for such a delivery is still accepted, and may cover "all remaining messages".
-        That ack must not remove the nacked messages, so this method forgets them.
+        The broker remembers a timed-out delivery, because its consumer may still ack it. Such a
+        late ack can mean "all remaining messages of the delivery", and must then not include those
+        that were nacked. So this method removes the nacked messages from the remembered delivery.
         """
         connection = self._connections.get(id(owner))
         if connection is not None and (found := connection.late.get(tag)) is not None:

@@ -38,7 +38,8 @@ class DeliveryHistory(msgspec.Struct, gc=False, eq=False, weakref=False):
     """Whether `due_ms` marks the end of a back-off before a retry. Otherwise it marks the end of a
     delay that the sender chose.
 
-    It can be true in a cluster, which retries a batch by publishing it again with a due time.
+    Back-offs use `due_ms` in a cluster, because a cluster retries a batch by publishing it again
+    with a due time.
     """
 
     @property

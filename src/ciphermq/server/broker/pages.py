@@ -514,7 +514,7 @@ def _page_at(queue: Queue, pos: int) -> QueuePage | None:
 
 
 def _put_back(entries: list[QueueEntry]) -> None:
-    """Return to their ready queue the entries that were left out of a new page on disk."""
+    """Put entries back into their ready queue, because they could not be moved to the disk."""
     for entry in entries:
         if entry.ready:
             entry.queue.sealed.put_back(entry)

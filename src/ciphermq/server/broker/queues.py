@@ -86,8 +86,8 @@ class Queue:
         `QueueInfo.switches`.
         """
         self.consumed_ms = 0
-        """If the queue was already consumed from before the broker's last start, the time of that
-        start. Otherwise 0.
+        """The time at which the broker started, if messages were consumed from this queue before
+        that start. Otherwise 0.
         """
         self.last_consumer = 0
         """The number of the consumer that got the last delivery, or 0 if there is none."""
@@ -297,8 +297,9 @@ class Queue:
     def unpark(self, entry: QueueEntry, bits: Bitmap) -> list[int]:
         """Stop holding back the messages `bits`. Any that are not held back are ignored.
 
-        `park` holds each message back until some time, `until_ms`. This method returns those times
-        that no message of the entry waits for any more, so that the caller can cancel their timers.
+        Each held-back message has a release time, the `until_ms` that was passed to `park`. Returns
+        the release times for which this entry now has no message left, so that the caller can
+        cancel the timers for those times.
         """
         parked = self.parked.get(entry, {})
         over = []
@@ -804,9 +805,10 @@ class Consumer:
         self.settled_tag = 0
         """The tag of the newest delivery in which the consumer has settled at least one message."""
         self.stalled_tag = 0
-        """Set when one of this consumer's deliveries times out, to the highest delivery tag issued
-        so far. The broker then assumes that the consumer is stuck. Reset to 0 when the consumer
-        settles something.
+        """Non-zero while the consumer seems to be stuck: one of its deliveries has timed out, and
+        it has settled nothing since. The value is the highest delivery tag that had been issued at
+        that timeout. The broker assumes that the consumer has not started on its waiting deliveries
+        up to that tag.
         """
         self.isolated = 0
         """How many isolated deliveries the consumer has unacked. A delivery is isolated if it may

@@ -9,13 +9,14 @@ An entry that stops being ready without a delivery (because it expires, or becau
 refused its publish) is *stale*: it stays where it is, and is skipped later. When half of the
 entries are stale, all stale ones are removed.
 
-A long queue is divided: new entries go to a second deque, and from there into pages::
+A long queue keeps its middle part on disk, in *pages* (runs of consecutive entries). Its oldest
+entries stay in the deque `_fresh`. New entries are appended to a second deque, `newest`, and move
+from there into pages::
 
-    head ── fresh ──┬── pages ──┬── newest ── end
-                    │ (on disk) │
+    oldest ── `_fresh` (in memory) ── `pages` (on disk) ── `newest` (in memory) ── latest
 
-`head` reads the first page when everything before it is gone. When no page is left, the queue goes
-back to a single deque.
+When all entries in front of the first page are gone, that page is read back into `_fresh`. Once the
+pages are used up too, the queue goes back to a single deque.
 """
 
 from __future__ import annotations
@@ -90,9 +91,9 @@ class ReadyQueue(Generic[E, P]):
         queue position that an entry in that deque can have.
         """
         self._behind: int | None = None
-        """The queue position at which the entries outside the first deque begin. These entries are
-        in pages on disk or, if there are no pages, in the second deque (`newest`). None if the
-        queue has neither pages nor a second deque.
+        """A long queue has three parts: the deque `_fresh`, then pages on disk, then the deque
+        `newest`. This is the queue position at which the first page begins or, if there is no page,
+        at which `newest` begins. It is None if the queue has only the first part.
         """
 
     @property
@@ -252,9 +253,10 @@ class ReadyQueue(Generic[E, P]):
             entries = self.read(page) if page.entries is None else page.entries
             page.entries = None
             self.remove_page(page)
-            # After a replay, `_fresh` may hold entries that could not go into this page. Their
-            # positions may lie between those of the entries that were just read back. So move those
-            # leftover entries to the heap of requeued entries, which `head` merges in by position.
+            # The page's entries go to the front of `_fresh`, which must stay sorted by position.
+            # But after a replay of the journal, `_fresh` may already hold entries whose positions
+            # lie within the page's range. So first move those entries to the heap of requeued
+            # entries, from which they are still delivered in order.
             while self._fresh and self._fresh[0].pos < page.last:
                 self.put_back(self._fresh.popleft())
             self._fresh.extendleft(reversed(entries))

@@ -128,8 +128,9 @@ class Recovery:
         entries, pager = self._entries.get(queue.id, {}), self._state.pager
         if pager is not None:
             pager.file(queue, entries)
-            # Entries that can't move to the disk are examined again at each call. So the more such
-            # entries there are, the longer we wait before the next call.
+            # Set the number of entries at which this method is next called for the queue. Each call
+            # scans all entries that are still in memory, including those that can never move to the
+            # disk. So the more entries remain, the longer we wait before the next call.
             more = max(pager.least_filed, len(entries) // 4)
             self._most[queue.id] = max(len(entries) + more, pager.most_replayed)
 
@@ -308,10 +309,9 @@ class Recovery:
     def _find_in_page(self, pager: Pager, queue: Queue, pos: int) -> QueueEntry | None:
         """Bring an entry back into memory from a page on disk.
 
-        If the queue has few entries in memory, the whole page is brought back. Taking single
-        entries would be slow: the records of many queues alternate in the journal, so a page
-        doesn't stay cached for long, and each replayed record could cause its page to be read
-        again.
+        If the queue has few entries in memory, the page's other entries are brought back too. That
+        saves disk reads: later records are likely to need those entries, and the page may no longer
+        be cached by then, because the records of many queues alternate in the journal.
         """
         entries = self._entries.setdefault(queue.id, {})
         if len(entries) < pager.front:

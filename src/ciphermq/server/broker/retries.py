@@ -146,9 +146,9 @@ class Retries:
     def timed_out(self, held: Unacked, now: int, *, waited: bool = False) -> None:
         """Take back a delivery that was not settled within the queue's ack timeout.
 
-        Pass `waited=True` if the consumer may not have started on this delivery, even though it may
-        have settled later deliveries. The timeout then counts as neither a failed attempt nor a
-        crash.
+        The timeout normally counts against the messages if the consumer seems to have been working
+        on them. Pass `waited=True` if the delivery may only have been waiting for an earlier one.
+        The timeout then counts as neither a failed attempt nor a crash.
         """
         self._state.deliveries.note_timed_out(held, held.bits)
         if waited or not self._state.deliveries.blame_timeout(held):
@@ -175,8 +175,9 @@ class Retries:
         for before, those in bitmap.by_level(entry.crashes, bits).items():
             crashes = before + 1
             self._record_crashes(entry, those, crashes)
-            # Delaying the redelivery lets later messages overtake these. For an exclusive consumer,
-            # order matters more than progress, so its messages are not delayed.
+            # After many crashes, delay the redelivery of these messages, so that later messages can
+            # overtake them and the queue makes progress. Don't do that for an exclusive consumer,
+            # for which order matters more than progress.
             pauses = crashes >= CRASHES_BEFORE_PAUSE and not entry.queue.exclusive
             self._requeue_after(entry, those, int(CANDIDATE_PAUSE * 1000) if pauses else 0, now)
 

@@ -305,9 +305,9 @@ class BrokerState:
             self.observer.keep(entry.batch)
         if entry.history is not None:
             entry.history.dead = dead
-            # A message that once left this entry may now return to it, and must start without its
-            # old counts of attempts, deliveries and crashes. So drop the counts of all messages
-            # that have left.
+            # The merge may bring back a message that was in `entry` earlier and has left it. That
+            # message must not inherit its old counts of attempts, deliveries and crashes. So keep
+            # only the counts of the messages that are in `entry` now.
             for levels in entry.history.levels:
                 kept = {
                     times: left for times, bits in levels.items() if (left := bits & entry.live)
@@ -329,8 +329,8 @@ class BrokerState:
     def check_expiry(self, entry: QueueEntry, now: int) -> None:
         """If the entry's expiry time has passed, set its expiry timer again.
 
-        Messages don't expire while they are unacked. So the first timer may have fired without
-        effect, and messages that have been requeued since then still have to expire.
+        This is needed when messages are requeued. An unacked message doesn't expire, so the
+        original timer may have fired without effect while the message was with a consumer.
         """
         expires_ms = entry.expires_ms
         if 0 < expires_ms <= self.times.of_expiry(now):

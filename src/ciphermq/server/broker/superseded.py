@@ -32,7 +32,7 @@ class _TakenOver(NamedTuple):
 
 
 def _merged(earlier: list[_TakenOver], new: list[_TakenOver]) -> list[_TakenOver]:
-    """Merge two lists of the unacked deliveries that one connection has lost to new consumers.
+    """Merge two lists of deliveries that new consumers have taken over from one connection.
 
     Settled messages are left out, because a connection may last for months and the list must not
     keep growing. Duplicates are left out, so that losing the connection counts as only one crash
@@ -90,11 +90,12 @@ class SupersededConsumers:
         taken_over = self._taken_over.pop(id(owner), [])
         for entry, bits, was_isolated in taken_over if lost else ():
             for before, those in bitmap.by_level(entry.crashes, bits & entry.live).items():
-                # Many consumers can crash before the broker notices the first lost connection, so
-                # one message can have many crashes counted at once. Unless the message was
-                # delivered alone, stop counting at one crash above `CRASHES_BEFORE_ISOLATION`,
-                # from which it is delivered alone. Otherwise harmless messages would come close to
-                # the number of crashes at which they are dead-lettered.
+                # Several consumers in a row may have crashed with this message before the broker
+                # notices any of the lost connections. Counting all of those crashes could bring a
+                # harmless message close to being dead-lettered. So stop counting once the count is
+                # above `CRASHES_BEFORE_ISOLATION`, which is enough to have the message delivered
+                # alone. A crash always counts if the message was the only one in its delivery and
+                # already a suspect (`was_isolated`).
                 if was_isolated or before <= CRASHES_BEFORE_ISOLATION:
                     if self._state.observer is not None:
                         self._state.observer.keep(entry.batch)

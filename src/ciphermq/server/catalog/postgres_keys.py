@@ -75,9 +75,10 @@ class PostgresKeys:
         version, sealed = row
         known = self._cache.get(client)
         if known is not None and known.version > version:
-            # The cached record is newer than the database's row, so a database failover may have
-            # lost it. Store it again. The row may also be older only because it was read just
-            # before this server's own write, and then the statement changes nothing.
+            # The cached record is newer than the database's row. A database failover may have lost
+            # the newer row, so store the cached record again. That is harmless if nothing was lost,
+            # and we merely read the row just before our own write: the statement then changes
+            # nothing.
             if await self._write(schema.PUT_KEY, client, known.version, known.record):
                 self.counters.add("keys_restored")
                 _log.warning(

@@ -415,8 +415,8 @@ def _stored(connection: sqlite3.Connection, client: str) -> tuple[int, bytes] | 
 def _synced(connection: sqlite3.Connection) -> Iterator[None]:
     """Sync to the disk every commit that is made inside this context.
 
-    If a power cut lost a confirmed key record, senders would know a higher version than the server
-    has.
+    Ordinary commits are not synced at once, so a power cut can lose them. That must not happen to a
+    key record, because senders would then know a higher version of it than the server has.
     """
     connection.execute("PRAGMA synchronous = FULL")
     try:

@@ -19,8 +19,9 @@ _WAIT_TIMEOUT: Final = 1.0
 engine. After that, the publish is refused.
 """
 _REFUSAL_WINDOW: Final = 0.05
-"""Seconds that a refusal may take to reach its client. The client's further publishes in that time
-are refused too, because they could otherwise overtake the refused batch.
+"""After one of a client's publishes is refused, its further publishes are refused too for this many
+seconds. The client may have sent them before it learnt of the refusal, and they must not overtake
+the refused batch.
 """
 
 

@@ -32,11 +32,12 @@ _MIN_JUMP_MS: Final = 500
 clock. NTP makes smaller corrections gradually, and to both clocks alike.
 """
 _LOCAL_JUMP_MS: Final = 7 * limits.DAY * 1000
-"""A forward jump of the broker's clock affects expiry only once a client's clock agrees with it.
-This is the largest jump that a client on the broker's own machine can confirm.
+"""The largest forward jump of the broker's clock that a client on the same machine can confirm.
 
-Such a client reads the same clock, so its agreement proves nothing. Smaller jumps are accepted
-anyway, because many brokers have only local clients, and most small jumps are corrections.
+After a forward jump, messages expire by the new time only once a client's clock has confirmed that
+time. A local client reads the same clock as the broker, so its agreement proves nothing. We accept
+it anyway for jumps up to this size, because many brokers have only local clients, and most small
+jumps are corrections.
 """
 _INTERVAL: Final = 1.0
 """Seconds between two comparisons of the system's clock with the monotonic clock. We must poll,

@@ -202,9 +202,10 @@ class Dispatch:
         consumer = self._broker.state.deliveries.consumers.get(number)
         if consumer is None or consumer.credit <= 0 or consumer.queue.spec.paused:
             return False
-        # These messages are never stored, so they overtake the deliveries that are still being read
-        # from disk. From the client's point of view, it must still have credit when those slower
-        # deliveries arrive. So while any are being read, don't let the credit become negative.
+        # A delivery may normally take a consumer's credit below zero. But these messages bypass the
+        # disk, so they overtake any deliveries that are still being read from it. Those deliveries
+        # would then reach a client that has no credit left for them. So while any delivery is being
+        # read, require enough credit for all of the messages.
         outgoing = consumer.sink
         if consumer.credit < messages and isinstance(outgoing, DeliveryQueue) and outgoing.reading:
             return False

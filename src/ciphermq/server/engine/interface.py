@@ -297,8 +297,8 @@ class Engine(Protocol):
         The new consumer replaces an older consumer of the same client and name, whose connection
         may be dead without the broker having noticed.
 
-        `instance` identifies a receiver, and is the same on all of its connections. It shows that a
-        receiver whose connection was lost is still alive.
+        `instance` is an id that a receiver keeps across its connections. When a receiver reconnects
+        with the same id, the broker knows that it has not crashed.
 
         With `shares`, the consumer leaves part of a batch for later consumers, even while it is the
         only one.

@@ -165,8 +165,8 @@ def _scan_copy(
 
     def on_gap(gap: Gap) -> None:
         nonlocal torn
-        # This is real damage, not a half-written end. The copy only repeats it, so name the
-        # original file in the error.
+        # If the log continues after the gap, the gap is real damage and not a half-written end. The
+        # damage was copied from the original file, so name that file in the error.
         if gap.followed:
             raise damaged(directory, gap._replace(path=directory / gap.path.name))
         torn = gap

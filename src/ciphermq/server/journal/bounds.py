@@ -74,9 +74,10 @@ class Bounds(NamedTuple):
             return False
         if self.closed:
             return end.segment > self.last or end.sequence > self.sequence
-        # The file ``bounds`` is updated only after a new segment's first group of records is
-        # written, and a crash may come in between. So if the log reaches just that one group beyond
-        # the bounds, an older broker need not be the cause.
+        # The log was not closed properly. Even a current broker can leave the log one group of
+        # records beyond the recorded bounds: it writes a new segment's first group, and may crash
+        # before it updates the file ``bounds``. So only a log that reaches further than that group
+        # shows that an older broker has run.
         return (end.segment, end.start) > (self.last + 1, BLOCK_SIZE)
 
 
@@ -170,10 +171,10 @@ class BoundsFile:
         if bounds is None or not bounds.first or not segments or bounds.outgrown(end):
             return []
         gaps = self._missing(bounds.first, min(segments[0] - 1, bounds.last))
-        # A broker of an older release deletes compacted segments without updating the file
-        # ``bounds``. We can tell that such a broker has run only if it began a new segment, or
-        # wrote anything after an orderly stop. Otherwise the segments that it deleted look lost, so
-        # the error mentions that possibility.
+        # The missing segments may not be lost: a broker of an older release deletes compacted
+        # segments without updating the file ``bounds``. `outgrown` notices such a broker only if it
+        # began a new segment, or wrote anything after an orderly stop. So the error mentions this
+        # possibility.
         older = " (nothing is lost if an older CipherMQ has run here since, and compacted it)"
         return [gap._replace(reason=gap.reason + older) for gap in gaps]
 

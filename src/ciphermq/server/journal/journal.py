@@ -315,8 +315,8 @@ class Journal:
     def _begin_segment(self, writer: JournalWriter, size: int) -> None:
         """Begin a new segment, unless a record of `size` bytes fits into the current one.
 
-        The caller has found too little space left. But its count includes records that a full disk
-        has since refused, and those take no space.
+        This is called when the record doesn't fit into `_space_left`. That number may be too low,
+        because it was also reduced for records that were later refused for lack of disk space.
         """
         if writer.rotations == self._rotations:
             # Records that the full disk refused take no space in the segment, so add their bytes

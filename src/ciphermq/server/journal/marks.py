@@ -67,9 +67,9 @@ class Mark(msgspec.Struct, frozen=True, array_like=True):
     proves that the log reaches this position.
     """
     tail: int
-    """A checksum of the log's last bytes up to the end of the group of records `proof`. The record
-    numbers alone are not enough: a log that was continued from a restored backup may have different
-    records with the same numbers.
+    """A checksum of the bytes that precede the end of the group `proof`. It shows that the log is
+    still the same one. Record numbers can't show that, because a log that was continued from a
+    restored backup may have different records with the same numbers.
     """
     closed: list[StampedSegment]
     """All segments before `first`."""

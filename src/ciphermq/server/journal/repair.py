@@ -152,7 +152,10 @@ def _last_group(
 
 
 def _delete_checkpoint(files: Files, directory: Path) -> None:
-    """Delete the checkpoint. A start would still accept it, but it may refer to lost batches."""
+    """Delete the checkpoint, which may refer to batches that the damage has destroyed.
+
+    The next start would not notice that by itself, and would use the checkpoint.
+    """
     with contextlib.suppress(FileNotFoundError):
         files.unlink(directory / CACHE / CHECKPOINT)
         files.sync_directory(directory / CACHE)

@@ -149,10 +149,12 @@ class Reserve:
 def free_space_for_start(files: Files, directory: Path) -> Iterator[None]:
     """If the disk is full, release a little of the journal's reserve so that a broker can start.
 
-    When the journal in `directory` is opened, it reserves whatever is left of that space again. If
-    the ``with`` block fails, this function reserves the space again instead. Otherwise a service
-    manager that keeps repeating a failed start would use up the reserve. The function raises no
-    error of its own, since the start reports a journal that is missing, in use or unreadable.
+    Wrap the broker's start in this context manager. If the start succeeds, opening the journal
+    refills the reserve as far as possible. If the start fails, this function refills the reserve.
+    Otherwise a service manager that keeps repeating a failed start would use the reserve up.
+
+    A journal that is missing, in use or unreadable causes no error here, because the start itself
+    reports that.
     """
     held = 0
     with contextlib.suppress(OSError):

@@ -66,8 +66,8 @@ class Gap(NamedTuple):
 class SegmentScan:
     """A segment file that is open for scanning.
 
-    When a method raises `BadBytes`, the bad bytes belong to whatever begins at the offset that the
-    caller passed.
+    A `BadBytes` error from a method refers to the header or group of records that the caller asked
+    for, at the offset where that item begins.
     """
 
     def __init__(self, files: Files, directory: Path, segment: int) -> None:

@@ -34,8 +34,9 @@ _LEAST_GAIN: Final = 64
 is 1 MiB by default.
 """
 _MAX_COPY_RATIO: Final = 16
-"""Limits compaction that frees little space. Compaction may process at most this many bytes for
-each byte that it frees, unless it frees a whole segment's size.
+"""Keeps compaction from doing much work for little gain. On a full disk, compacting is worthwhile
+if it frees at least one byte for this many bytes of the segments that it processes, or frees a
+whole segment's size.
 """
 
 
@@ -106,8 +107,8 @@ class ActiveSegment:
     def cut(self) -> None:
         """Remove the bytes of a failed write, durably.
 
-        Without the sync, a crash could leave the half-written bytes in front of a later segment,
-        which recovery would report as damage.
+        The truncation must be synced. Otherwise the half-written bytes could reappear after a
+        crash, and if a later segment exists by then, recovery would report them as damage.
         """
         self._files.truncate(self.fd, self.end)
         self._files.sync(self.fd)
@@ -428,8 +429,9 @@ class SegmentUsage:
           disk may soon be full.
         - The disk is full (`urgent`), and compacting this segment or later ones frees space.
 
-        The minimum of two segments prevents endless compaction. Records without a payload never
-        count as live, but some of them are needed for a while, and so are copied each time.
+        The first case requires two segments' worth of dead records, so that compaction can't run
+        for ever. Some records without a payload count as dead although they are still needed, and
+        every compaction writes them again. So a small dead part may never shrink.
         """
         with self._lock:
             if len(self._segments) < 2:

@@ -91,8 +91,9 @@ def verify(
             progress(min(done, total), total)
     after = BoundsFile(files, directory)
     gaps += after.missing_at_start(listed, end)
-    # While we were reading, a running broker may have deleted all the segments in our list. The end
-    # of the log would then seem to be missing, so skip the check for a missing end in that case.
+    # While we were reading, a running broker may have deleted segments that we had listed. If it
+    # has deleted all of them, the end of the log would seem to be missing. So skip the check for a
+    # missing end if the broker has deleted any.
     overtaken = after.bounds is not None and bool(listed) and after.bounds.first > listed[0]
     if not (overtaken and after.bounds != before.bounds):
         lost = before.missing_at_end(listed, end)

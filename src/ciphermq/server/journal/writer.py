@@ -140,9 +140,9 @@ class JournalWriter:
         measurement, minus what was written since.
         """
         self.resumed = (0, 0)
-        """Two record numbers, set by `Journal.resume` after a full disk has refused records. The
-        first number is that of the last refused record whose sender has learnt of the refusal. The
-        second is that of the first record that was appended after that.
+        """A pair of record numbers (`told`, `since`), which `Journal.resume` sets after a full disk
+        has refused records. Senders have been told of all refusals up to the record `told`. `since`
+        is the first record that was appended after they were told.
         """
         self.last = last
         """The last group of records on the disk. Other threads may read this at any time."""
@@ -268,9 +268,12 @@ class JournalWriter:
     def _uncache(self, tail: ActiveSegment) -> None:
         """Drop written data from the kernel's page cache, unless consumers may have to read it.
 
-        Consumers don't read from the file as long as all needed payloads fit into the broker's own
-        cache. Once the data is dropped, the kernel reuses its memory for the next write, while that
-        memory is still in the processor's cache. That saves a third of the CPU time of writing.
+        The data is dropped only while all needed payloads fit into the broker's own cache, because
+        consumers then don't read from the file.
+
+        Dropping the data makes writing cheaper. The kernel can reuse the freed memory for the next
+        write, while that memory is still in the processor's cache. That saves a third of the CPU
+        time of writing.
         """
         if self._usage.totals()[2] <= limits.RECENT_PAYLOAD_CACHE:
             self.priority.in_system_call()

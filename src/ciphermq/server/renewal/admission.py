@@ -28,7 +28,8 @@ def why_only_renewal(verifier: ChainVerifier, der: bytes, now_ms: int) -> Refuse
             f"{dates.to_text(now_ms)}"
         )
     issuers = _valid_issuers(verifier, certificate, now_ms)
-    # A renewed CA certificate has the key of the former one, and shares its CRL.
+    # Find the CRL of the certificate's CA. `_is_same_ca` also matches a renewed CA certificate with
+    # its predecessor, because the two have the same key and share one CRL.
     crls = [
         crl
         for crl in verifier.revocation_lists

@@ -74,9 +74,9 @@ async def _decide(
     decision = next((each for each in decisions if not each.allowed), decisions[0])
     if not decision.rule:
         return decision
-    # The answer suggests an access rule, which must grant all of the needed permissions. A rule
-    # that grants just `action` may not do that, as is the case for most actions on an inbox. Then
-    # suggest a rule that grants `administer` instead.
+    # The refusal suggests an access rule, and that rule must grant every permission in `needed`. A
+    # rule for `action` alone is not always enough: for example, most actions on an inbox need
+    # `administer`. In that case, suggest a rule for `administer` instead.
     rights = [RIGHTS.get((each, resource.kind)) for each in needed]
     suffices = all(each and action in (each.grants or ()) for each in rights)
     rule = context.access.rule_for(client, action if suffices else "administer", resource)

@@ -131,7 +131,8 @@ async def _add_ages(context: ServerContext, frame: List, rows: list[Row]) -> Non
         absent = {name for name in names if context.engine.queue(DEAD_PREFIX + name) is None}
         found = await context.engine.oldest_sealed(names, max(0, frame.sealed_since_ms))
         for row, oldest in zip(rows, found, strict=True):
-            # A batch may meanwhile have moved to a dead-letter queue that was created after we
-            # listed the queues, and so has no row. Mark the result as incomplete in that case.
+            # During the await above, a batch may have moved into a newly created dead-letter queue.
+            # Our list has no row for that queue, so the batch would be missed. Mark the result as
+            # incomplete if such a queue has appeared.
             moved = row["name"] in absent and context.engine.queue(DEAD_PREFIX + row["name"])
             row.update(oldest_sealed_ms=oldest.at_ms, sealed_complete=oldest.complete and not moved)

@@ -88,8 +88,9 @@ async def _declare_queue(context: ServerContext, client: str, members: dict[str,
     if spec.dead_letter_exchange is not None:
         _check_dead_letters(context, client, spec)
     if context.engine.queue(spec.name) is None:
-        # An earlier queue of this name may have left a dead-letter queue that another client owns.
-        # The new queue's dead letters would go there.
+        # A deleted queue of the same name may have left its dead-letter queue behind, perhaps owned
+        # by another client. The new queue's dead letters would go there, so check that this client
+        # may send them there.
         left = context.engine.queue(DEAD_PREFIX + spec.name)
         if left is not None:
             context.dead_letters.require(client, spec.name, left.spec)

@@ -140,9 +140,9 @@ def _listeners(settings: ServerSettings) -> Iterator[str]:
 
 def _engine(engine: EngineSection, *, has_database: bool) -> Iterator[str]:
     if engine.kind == "embedded":
-        # After the queues have moved back from RabbitMQ, the RabbitMQ settings stay in the file, so
-        # that the server can find messages that were left there. Don't warn about the settings in
-        # that case.
+        # Warn that the RabbitMQ settings are unused, unless the queues seem to have moved back from
+        # RabbitMQ: there is a database, and `kind` is set explicitly. The server then still uses
+        # these settings, to look for messages that the move has left behind.
         if not (has_database and "kind" in engine.model_fields_set):
             why = 'the queues are in the journal; for RabbitMQ set engine.kind = "rabbitmq"'
             yield from _unused("engine", engine, why)

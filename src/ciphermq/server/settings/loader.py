@@ -121,8 +121,9 @@ def _check_commands(values: dict[str, Any], path: Path, text: str) -> None:
         trusted = (
             found.st_uid in (0, os.geteuid())
             and not found.st_mode & (stat.S_IWGRP | stat.S_IWOTH)
-            # Check that this file still has the text that we parsed. After our first read, the
-            # directory's owner could have replaced the file with one that root owns.
+            # The settings were parsed from an earlier read, so check that this is the same text.
+            # Otherwise the directory's owner could let us parse their own file, and then swap in a
+            # file that root owns, to pass the checks above.
             and textfile.decode(textfile.read_config(file)) == text
         )
     if not trusted:

@@ -57,9 +57,9 @@ def accept(storage: BrokerStorage, found: Inspection) -> list[str]:
         done.append(f"the old catalog is in {_set_aside(storage.catalog)}")
         catalog = ""
     elif found.unchecked is not None or storage.settings is None:
-        # If the catalog could not be checked, the marker file keeps naming the same catalog as
-        # before. That also applies to a catalog in PostgreSQL if no configuration was given,
-        # because the database can't be found then.
+        # We may not know the catalog's present name: either its check has failed, or it is in
+        # PostgreSQL and we have no configuration with which to connect. In those cases, keep the
+        # name that the old marker file records.
         former = next((each.catalog for each in found.markers.values()), "")
         catalog = former if found.unchecked or former.startswith(POSTGRES) else catalog
     key = storage.settings.storage.at_rest_key_path if storage.settings else None

@@ -49,9 +49,10 @@ class Marker(msgspec.Struct, frozen=True):
     """The modification times of the marker's copies outside the data directory, as they were when
     the command `start-empty` wrote this marker.
 
-    An operator may run that command by mistake while the data volume is not mounted. Mounting the
-    volume later hides this marker, and the broker then updates the copies. So if the times have
-    changed, this marker is outdated and no longer overrides the copies.
+    These times show whether this marker is still current. Suppose that an operator runs
+    `start-empty` by mistake while the data volume is not mounted. The volume is later mounted over
+    this marker, and the broker runs with its real data and updates the copies. If the volume goes
+    missing again, this marker reappears. The changed times then keep it from overriding the copies.
     """
     loss: str = ""
     """A random id that changes with each restore or repair. It becomes part of the id by which
@@ -189,8 +190,9 @@ def record(settings: ServerSettings, config: Path, catalog: str) -> None:
 def _warn_of_one_volume(copy: Path, inner: Path, beside_config: Path) -> None:
     """Warn if the marker file's copy is on the data volume, but the configuration isn't.
 
-    The copy's purpose is to reveal that the data volume is not mounted. But in this layout the
-    broker could start without the volume, and would then not see the copy either.
+    If the data volume is not mounted, the copy should make the broker refuse to start. A copy on
+    that same volume can't do this: the broker would find its configuration but no marker, and would
+    start as a new, empty broker.
     """
     elsewhere = {Path("/").stat().st_dev, beside_config.parent.stat().st_dev}
     if copy.stat().st_dev == inner.stat().st_dev not in elsewhere:

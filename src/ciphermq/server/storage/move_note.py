@@ -50,9 +50,7 @@ class MoveNote(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     kept: dict[str, int] = {}
     """Messages that the new engine can't take, by queue: they stay where they are."""
     roomy: list[str] = []
-    """The queues that are partly moved, and for whose remaining messages the new engine has
-    capacity.
-    """
+    """The partly moved queues that are known to fit completely into the new engine."""
     reason: str = ""
     """Why the move was refused or interrupted, or what it waits for."""
     interrupted: bool = False
@@ -183,9 +181,9 @@ class MoveFile:
     def server_starts(self, kind: EngineKind) -> None:
         """Update the recorded move for a server that is starting with the engine `kind`."""
         note = self.read()
-        # Ignore a move that an operator has requested, but that no server has begun to act on. The
-        # request may have been made after `kind` was read from the configuration, and the server
-        # will handle it once it runs.
+        # Only a move that a server has begun to act on needs an update. In particular, leave a new
+        # request alone: an operator may have made it just after we read `kind` from the
+        # configuration, and the server will handle it once it runs.
         if note is None or note.step not in {MoveStep.STOPPING, MoveStep.MOVING}:
             return
         if note.target != kind and not note.interrupted:

@@ -85,8 +85,8 @@ But it reports the same errors for a missing token, so they are ambiguous.
 
 
 _LOGIN_MISSING: Final = (exceptions.UserNotLoggedIn, exceptions.OperationNotInitialized)
-"""The errors that a token reports when an operation needs a login with the PIN, or when the token
-gets a PIN at a point where it expects none.
+"""The errors that we interpret as "not logged in". A token reports them when an operation needs the
+PIN, and also when the PIN is sent at a point where the token expects none.
 """
 
 _ALREADY_INITIALISED: Final = "(already initial"

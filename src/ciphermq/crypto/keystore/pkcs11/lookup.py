@@ -83,9 +83,9 @@ def _search(
     Only the tokens whose address passes the filter `named` are checked for the keys.
 
     Some modules notice a newly connected token only when they are reinitialised, so this function
-    normally does that. But reinitialising ends all sessions. To avoid it, pass the function
-    `enough`. It gets the tokens that the module already knows, and if it returns true, the module
-    is not reinitialised.
+    normally reinitialises the module. But that ends all of the module's sessions. A caller can
+    avoid it by passing the predicate `enough`, which is called with the tokens that the module
+    already knows. If the predicate is true, those tokens are returned without reinitialising.
     """
 
     def judged(token: Any) -> Found:

@@ -50,8 +50,8 @@ class Pin:
         return isinstance(other, Pin) and self._value == other._value
 
     def __hash__(self) -> int:
-        # The table of refused PINs uses `Pin` objects as its keys, so they must be hashable. With
-        # plain strings as keys, a traceback could show a PIN.
+        # `Pin` must be hashable, because the PINs that a token has refused are remembered as keys
+        # of a dict. Plain strings are not used as those keys, since a traceback could show them.
         return hash(self._value)
 
     def __repr__(self) -> str:

@@ -140,9 +140,11 @@ class ModuleThread:
 _module_threads: Guarded[tuple[int, str], ModuleThread] = Guarded[
     tuple[int, str], ModuleThread
 ]().kept_at_forks()
-"""The thread of each module, by process id and module path. A forked child keeps its parent's
-entries, although it doesn't use them. If it dropped them, garbage collection would finalise the
-module instances that it has inherited.
+"""The thread of each PKCS#11 module, by process id and module path.
+
+After a fork, the child process keeps the parent's entries in this map, although it doesn't use
+them. If the child removed those entries, garbage collection would finalise the modules that it has
+inherited.
 """
 
 

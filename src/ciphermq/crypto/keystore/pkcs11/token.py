@@ -165,10 +165,12 @@ class Token:
     ) -> bytes:
         """Call `use` with a private key, and pass it the PIN if the key needs that every time.
 
-        If the key's attributes say that it needs the PIN, and `pin_first` is set, the first call
-        gets the PIN. Otherwise the first call is made without it. But not every token marks the
-        keys that need a PIN, so a call that fails for lack of a login is repeated with the PIN. If
-        the whole session has been logged out, the second call fails too.
+        `use` is normally first called without the PIN. If that call fails for lack of a login, it
+        is repeated with the PIN, because not every token marks the keys that need one. The repeat
+        fails too if the whole session has been logged out.
+
+        The call without the PIN is skipped if the key is marked as needing the PIN and `pin_first`
+        is true.
         """
         key = session.private(key_id)
         pin = self._pin

@@ -85,7 +85,8 @@ class Wrapped(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     def key(self) -> ExpectedKey | None:
         """The id and fingerprint of the token's key that decrypts this secret.
 
-        The fingerprint is stored in the nonce. Older files have a random nonce, and give None.
+        The file has no field for the fingerprint, so its `nonce` begins with the fingerprint
+        instead. An older file has a random nonce, and the result is then None.
         """
         found = self.nonce[:FINGERPRINT_SIZE]
         return ExpectedKey(self.id, found) if self.nonce == _nonce(found) else None

@@ -40,9 +40,9 @@ number of records since the previous one. For fewer records, a replay at the nex
 as making the checkpoint.
 """
 _START_FACTOR: Final = 16
-"""A start normally replays at most one checkpoint interval of records. If it has replayed this many
-intervals or more, the broker makes a checkpoint before it serves clients. That adds about a
-twentieth to the start's time.
+"""If the broker's start had to replay a very long part of the journal, the broker makes a
+checkpoint before it serves clients. "Very long" is this many times the usual number of records
+between two checkpoints. The checkpoint adds about a twentieth to the time of such a start.
 """
 _MAX_SPARSE_PAGES: Final = 32
 """Waiting batches are stored on disk in pages, many to a file. Each checkpoint moves at most this

@@ -160,8 +160,9 @@ class Compactor:
         journal.rotate_if_due()
         segment = journal.oldest_due()
         if segment is not None and journal.full:
-            # Deleting the segment means copying its deduplication entries first. If they don't fit
-            # on the full disk, wait until they have expired.
+            # Before a segment is deleted, the deduplication entries that depend on it must be
+            # written to the journal again. If the full disk has no space for them, postpone the
+            # compaction until enough of them have expired.
             end = self._segments.end_of_oldest(self._last_lsn())
             recent = sum(slice_.count for slice_ in self._broker.state.dedup.before(end))
             if recent * _DEDUP_BYTES > journal.available:
@@ -210,9 +211,10 @@ class Compactor:
     async def _copy_some(self, segment: int, end: int) -> bool:
         """Copy some of the batches that a segment still holds; return False if none is left.
 
-        One call copies all of those batches that are in memory. If there are none, it copies those
-        of one page (a run of waiting batches on disk). The caller must call again until none is
-        left, because another page may have been read into memory in the meantime.
+        A batch's metadata is either in memory or in a page (a run of waiting batches on disk). One
+        call copies the segment's batches that are in memory or, if there are none, its batches in
+        one page. The caller must repeat the call until it returns False, because further batches
+        may have been read into memory in the meantime.
         """
         state = self._broker.state
         paged, page = (0, None) if state.pager is None else state.pager.in_segment(segment)

@@ -55,9 +55,10 @@ class DurabilityWaiters:
             future.set_result(result)
         else:
             waiting = self._waiting
-            # The deque must stay sorted by record number. Waiters normally arrive in that order,
-            # but a duplicate publish waits for its original's record, which is older. So make it
-            # wait for the newest record in the deque instead.
+            # The deque must stay sorted by record number, and waiters normally arrive in that
+            # order. The exception is a duplicate publish, which waits for the older record of the
+            # original publish. To keep the order, let such a waiter wait for the deque's newest
+            # record instead.
             if waiting and waiting[-1].lsn > lsn:
                 lsn = waiting[-1].lsn
             waiting.append(Waiter(lsn, seq, future, result))

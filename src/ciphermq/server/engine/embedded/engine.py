@@ -240,7 +240,8 @@ class EmbeddedEngine:
             for callback in ready:
                 callback()
         if self._running:
-            # If only batches were written, no space has become free, so skip compaction.
+            # `more` is false if the journal has written nothing but batches. That frees no space,
+            # so compaction has nothing new to do.
             if more:
                 self._compactor.consider()
             if self._store.last_lsn - self._checkpointer.since >= self._options.checkpoint:

@@ -238,9 +238,9 @@ class JournalStore:
             if kind == RecordKind.SNAPSHOT:
                 segments.began(lsn)
             broker.recovery.replay(lsn, kind, meta, 0, 0)
-            # A COPY record without a payload means that the batch's bytes are lost. Note the loss
-            # only after replaying the record, because the replay first forgets all that was known
-            # of the batch, including such a note.
+            # A COPY record without a payload means that the batch's bytes are lost, which
+            # `segments` must know. Tell it only after the record was replayed: replaying a COPY
+            # record first forgets the batch, and that would also erase the note of the loss.
             if kind == RecordKind.COPY and (seq := decode_copy(meta).seq) in broker.state.batches:
                 segments.lost(seq, lsn)
         self.last_lsn = lsn
