@@ -189,10 +189,10 @@ class ClientContext:
                 try:
                     return await work(connection)
                 except ConnectionLost as lost:
-                    # A hostile broker could make the client open a new connection each time before
-                    # it ends the old one. There would always be a connection, so `wait_connected`
-                    # would never time out. Without this check, the broker could delay a request
-                    # forever, and with it the deletion of old keys.
+                    # Check the deadline here too. A hostile broker could ask for a replacement
+                    # connection each time before it ends the old one. There would always be a
+                    # connection, so `wait_connected` would never time out. The broker could then
+                    # delay a request forever, and so keep the client from deleting its old keys.
                     if loop.time() > deadline and not self.connection.closed:
                         raise WaitTimeout(
                             f"the broker has not answered a request within {limit:g} s: {lost}"

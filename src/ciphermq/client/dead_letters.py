@@ -120,7 +120,8 @@ async def open_dead_letters(
         wanted = broker_ids(row.batch_id, row.bitmap, row.count)[: most - len(found)]
         if wanted and row.dead is not None:
             with suppress(NotFound):
-                # A receiver may hold the dead letter, or it may have left the queue meanwhile.
+                # Skip dead letters that are not found: a receiver may hold them, or they may have
+                # left the queue since the listing above.
                 found += await _read(context, groups, queue, wanted)
     return found
 

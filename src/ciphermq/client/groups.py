@@ -3,9 +3,10 @@
 A group's record lists its members, and holds the group's secret key, encrypted for each member.
 Senders fetch the record from the broker.
 
-Every record that was ever signed counts as published, whatever the broker answered. A record is
-stored before it is sent (`ciphermq.client.group_log`), and the next change starts from it. The
-client keeps signing successors until the broker has confirmed one.
+Every record that was ever signed counts as published, because a hostile broker can refuse a record
+and still hand it out. So a record is stored before it is sent (`ciphermq.client.group_log`), and
+the next change starts from that record. The client keeps signing successors until the broker has
+confirmed one.
 
 Another machine with this identity may have signed records too. Each upload therefore names the
 version that it replaces, and the broker refuses the upload if it has another version. So with an
@@ -14,13 +15,14 @@ record has the members of the broker's record, minus those that this machine has
 keys of both records.
 
 Adding a member takes two records. The first lists the member's certificate. Once the broker has
-confirmed it, the second gives the member the present secret.
+confirmed it, the second gives the member the group's current key.
 
-When a member leaves, the group gets a new secret for the remaining members. It also gets a new
-secret when a certificate is revoked that a member has used with the current secret. A member that
-has no valid key record at that moment stays a member, and later gets the secret as a new member
-would. The client makes a new record every day. An owner with a rotation schedule also makes new
-secrets and deletes old ones: see `ciphermq.client.rotation.group_schedule`.
+The group gets a new key when a member leaves, or when the certificate of a member that has the
+current key is revoked. If a remaining member has no valid public key at that moment, it stays a
+member, and gets the new key later.
+
+The client signs a new record every day. An owner with a rotation schedule also replaces the group's
+key regularly, and deletes old keys: see `ciphermq.client.rotation.group_schedule`.
 """
 
 from __future__ import annotations
@@ -153,10 +155,11 @@ class _Basis(NamedTuple):
         """Return whether the next record must list `client` without giving it the group's key.
 
         A new member gets the key only once the broker has a record that lists the member's
-        certificate. Otherwise, if the broker refused the next record, the member could still read
-        the group's keys from it, while senders would go on getting the previous record, which
-        doesn't list that certificate. If the certificate were then revoked, senders would not
-        notice, and would encrypt to a key that a thief has.
+        certificate. Suppose that one record both added the member and gave it the key, and the
+        broker refused that record. The member could still obtain the record, and read the key. But
+        senders would go on using the previous record, which doesn't list the member's certificate.
+        If that certificate were stolen and revoked, senders would not notice, and would encrypt to
+        a key that the thief has.
         """
         if self.record is None or isinstance(key, _Unusable):
             return False
@@ -215,7 +218,8 @@ class Groups:
         """
         name = arguments.name("name", name)
         if ids.check_group(name) == self._context.name:
-            # Just after connecting, the owner's maintenance jobs may be replacing this record.
+            # This client owns the group. Just after connecting, its maintenance jobs may be
+            # replacing the group's record, so wait for them first.
             await self._context.maintenance.started(self._context.timeouts.request)
         record = await group_record(self._context, name)
         self._discard_key(name)
@@ -326,9 +330,9 @@ class Groups:
 
         def less(basis: _Basis) -> set[str]:
             clients = _clients(name, basis)
-            # A repeated call may name a member that is already removed. That is allowed while the
-            # broker lacks the removal: it has not confirmed the new record, or it was restored from
-            # a backup and has lost a removal that it had confirmed.
+            # A repeated call may name a member that is already removed. We accept that as long as
+            # the broker's record doesn't show the removal. Either the broker has not confirmed the
+            # new record yet, or it has lost that record in a restore from a backup.
             is_behind = basis.state.new_key or basis.registered < basis.state.confirmed
             unconfirmed = basis.state.removed if is_behind else ()
             if non_members := {*members} - basis.holders - {*unconfirmed}:
@@ -450,15 +454,17 @@ class Groups:
         identity = self._context.identity
         if record is None or record.certificate_sha256 != identity.signer.certificate_sha256:
             return True
-        # A CRL that is newer than the record may revoke a certificate that a member got after the
-        # record was made. The record doesn't list that certificate, so we renew the record.
+        # A member may have got a new certificate after the record was made. The record doesn't list
+        # that certificate, so it can't show whether a newer CRL revokes it. We therefore renew the
+        # record whenever a CRL is newer than the record.
         made_ms, lists = record.not_before_ms, identity.verifier.revocation_lists
         if any(crl.this_update_ms > made_ms for crl in lists):
             return True
         if made_ms > now_ms() + limits.CLOCK_SKEW * 1000:
             if (broker_clock := self._context.connection.broker_clock) is not None:
                 broker_clock.check(now_ms())
-            # The record was signed while the clocks were ahead.
+            # The record is dated in the future, because the clock was ahead when it was signed. So
+            # replace it.
             return True
         if self._has_revoked(record.certificates) or self._is_new_period(record):
             return True
@@ -543,8 +549,9 @@ class Groups:
             if not any(basis.withholds_secret(*each) for each in keys.items()):
                 return verified
             # The broker now has a record that lists the new members' certificates, so a second
-            # record can give those members the group's key. We reuse the members' public keys. If
-            # we fetched them again, a hostile broker could keep this loop going.
+            # record can give those members the group's key. That record uses the members' public
+            # keys that we fetched before the loop. If we fetched them again, a hostile broker could
+            # keep this loop going forever.
             basis, change = _Basis(verified, state, verified.version), partial(_clients, name)
 
     async def _cut_off(self, name: str, basis: _Basis) -> int:
@@ -791,8 +798,8 @@ class Groups:
             or self._is_new_period(before)
             or basis.has_two_keys
             # A member is leaving, so the group needs a new key. That holds even if the previous
-            # record lists the member without giving it the group's key, because another record may
-            # have given it that key.
+            # record didn't give that member the group's key, because the member may have got the
+            # key from another record.
             or not basis.holders <= keys.keys()
             or _is_holder_revoked(basis, keys)
             or before.suite is not identity.suite

@@ -36,11 +36,12 @@ newer record. This lets that many processes start at the same time.
 """
 
 _MAX_PLAUSIBLE_VERSION: Final = MAX_VERSION // 2
-"""If the broker has a key record with a higher version than this, the client doesn't outbid it.
+"""The highest version of a key record at the broker that this client will try to supersede, by
+signing a record with a still higher version.
 
-Versions are timestamps, so only a thief of the identity's key signs a higher one. Exceeding such a
-version could use up the range of versions, even for the keys that the identity gets after the
-theft.
+Versions are timestamps, so only a thief of the identity's key would sign a version above this
+limit. If the client went on from such a version, it could run out of versions, even for the keys
+that the identity gets after the theft.
 """
 
 _log = get_logger("client")

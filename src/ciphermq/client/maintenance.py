@@ -100,7 +100,11 @@ class Maintenance:
             await asyncio.wait(self._tasks[:1], timeout=limit)
 
     async def close(self) -> None:
-        """Cancel all jobs. If the `START` jobs were unfinished, run the `EARLY_CLOSE` jobs."""
+        """Cancel all jobs.
+
+        If the jobs that began at the first connection had not finished, run the jobs that have
+        `Trigger.EARLY_CLOSE`.
+        """
         is_early = bool(self._tasks) and self._process == os.getpid() and not self._tasks[0].done()
         for task in self._tasks:
             task.cancel()

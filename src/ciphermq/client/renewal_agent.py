@@ -115,9 +115,10 @@ async def run_once(
     are faulty.
     """
     servers = split_url(url)
-    # `recovered_ms` is the time of the last run with `recover`. Certificates that expired up to a
-    # day after that time may be renewed during their grace period. A time in the future would allow
-    # that for every certificate that expires until then, so we reset such a time to now.
+    # `recovered_ms` is the time of the last run with `recover`. An expired certificate may be
+    # renewed, during its grace period, if it expired no later than a day after that time. If
+    # `recovered_ms` is in the future, that would also cover all certificates that expire until
+    # then. So we reset a future time to now.
     if recover or authority.enrolment.recovered_ms > now_ms():
         authority.enrol(lambda old: msgspec.structs.replace(old, recovered_ms=now_ms()))
     run = RenewalRun(authority.issue_crl(now_ms=now_ms()))
@@ -164,8 +165,9 @@ def _context(authority: Authority) -> ssl.SSLContext:
 
 
 async def _serve(authority: Authority, connection: ShortConnection, run: RenewalRun) -> None:
-    # Send the CRL first. The server's CRL may have expired. The new CRL may also revoke a client
-    # that has asked for a renewal, or announce that the CA now renews on request.
+    # Send our new CRL before we handle the renewal requests, because the server's CRL may have
+    # expired. The new CRL may also revoke a client that has asked for a renewal, or announce that
+    # the CA now renews on request.
     takes_crl = run.crl.issuer_id in connection.hello.takes_crls
     if takes_crl:
         await _catch_up(authority, connection, run)
@@ -230,10 +232,11 @@ async def _check_forgotten(
     run: RenewalRun,
     shown: list[x509.Certificate],
 ) -> None:
-    """Look among the `shown` certificates for any that the CA has no record of, as after a restore.
+    """Check the certificates that a server has listed (`shown`) for any that the CA doesn't know.
 
-    ``ca revoke`` can't have revoked a certificate that the CA didn't know. So if such a
-    certificate's key is revoked, we revoke the certificate now.
+    A restore from a backup makes the CA lose its records of recent certificates. The command ``ca
+    revoke`` then misses those certificates. So if such a certificate has a key that is already
+    revoked, we revoke the certificate now.
     """
     if revoked := forgotten.revoke_for_revoked_keys(authority, shown, now_ms()):
         run.revoked += revoked

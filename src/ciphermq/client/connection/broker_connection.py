@@ -389,8 +389,9 @@ class BrokerConnection:
             await asyncio.wait(list(self._nacks))
         if self._has_refused_nack and self.alive:
             _log.warning("the broker has refused a nack, so the client reconnects")
-            # Mark the connection as useless, so that the delay between reconnections grows for as
-            # long as the broker keeps refusing.
+            # After a `useful` connection, the client's reconnection delay starts again at its
+            # minimum. Clear the flag, so that the delay grows for as long as the broker keeps
+            # refusing nacks.
             self.useful = False
             # The broker may redeliver the message whose nack it has refused, and later messages
             # must not be handled before that one. So close the connection, which makes the broker

@@ -159,8 +159,8 @@ class CrlUpdates:
     ) -> None:
         """Send the broker each CRL that has the same number as the broker's, but other content.
 
-        A CA that was restored from a backup can issue a number twice, and the broker's HELLO
-        reports only the numbers.
+        A CA that was restored from a backup can issue two CRLs with the same number. The broker's
+        HELLO reports only numbers, so we also compare with `theirs`, the broker's CRLs in DER.
         """
         offered = connection.hello.takes_crls
         for crl in self._parts():

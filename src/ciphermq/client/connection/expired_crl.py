@@ -86,7 +86,7 @@ async def install(identity: Identity, connection: ShortConnection) -> bool:
     is_new = await _install(identity, newest)
     for der in others:
         with suppress(ReceiverFault):
-            # This CRL may come from a CA that only the broker trusts.
+            # Skip a CRL that we can't accept: it may come from a CA that only the broker trusts.
             is_new |= await _install(identity, der)
     return is_new
 

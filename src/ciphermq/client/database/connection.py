@@ -4,13 +4,14 @@ The connection uses asyncpg, whatever the application uses, and has its own even
 So blocking and asynchronous callers can share it, and it keeps working while the application's loop
 is blocked.
 
-Each operation is one transaction. Its ``BEGIN`` shows whether the connection still works. If not, a
-new connection is made before anything was done, so a restart or a failover between two operations
+Each operation is one transaction. If its ``BEGIN`` finds the connection broken, the operation has
+done nothing yet, and runs on a new connection. So a restart or a failover between two operations
 causes no error. An operation that fails later is never retried here, because an unanswered
 ``COMMIT`` may have succeeded.
 
-A read-only query that has run on this connection before is sent without a transaction, which would
-triple its round trips. If the query fails that way, it is repeated inside a transaction.
+A transaction would triple the round trips of a single read-only query. So such a query is normally
+sent without one, once it has run on this connection before. If it then fails, it is repeated inside
+a transaction.
 """
 
 from __future__ import annotations
@@ -456,8 +457,10 @@ class _DatabaseSession:
         self.has_connected, self._place, self._local = True, session.place, session.local
         self._inherits_options, self.has_pooler = session.inherits_options, session.has_pooler
         self._dropped_schema = session.dropped_schema
-        # If the session's default isolation level is serialisable, a query outside our own
-        # transaction would run at that level, and could make the application's transactions fail.
+        # Sending a read-only query without a transaction saves round trips. But the query then runs
+        # at the session's default isolation level, and a serialisable query could make the
+        # application's transactions fail. It would also lack the role and search path in `_local`,
+        # which each of our transactions sets.
         self._reads_directly = not session.is_serialisable and not self._local
 
     def _notice(self, _connection: object, notice: Any) -> None:

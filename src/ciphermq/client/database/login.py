@@ -99,8 +99,8 @@ class DatabaseLogin:
 
     def __init__(self, where: object) -> None:
         """Remember the address. Raises `UsageError` if `where` is malformed."""
-        # Django's settings are read at each login, because its test runner changes the database's
-        # name.
+        # The address is normally parsed only once, here. For a Django connection it is read at each
+        # login instead, because Django's test runner changes the database's name.
         django = type(where).__module__.startswith("django.") or hasattr(where, "settings_dict")
         self.adopted: Mapping[str, str] = {}
         """The role and the search path that the application's own connections have."""

@@ -44,8 +44,8 @@ class TableOwner(Protocol):
     """The identity that uses a set of tables."""
 
     entries: str
-    """The name of the table that holds the identity's data. If it has rows, a new, empty set of
-    tables must not hide it.
+    """The name of the table that holds the identity's data. If this table already has rows in some
+    schema, we must not start to use a new, empty set of tables in another schema.
     """
 
     def is_foreign(self, schema: str) -> Operation[bool]:
@@ -152,9 +152,9 @@ class TableSet:
     def note_used_for(self, dropped: str) -> Operation[None]:
         """Record that these tables are in use instead of tables in the schema `dropped`.
 
-        The address has requested that schema, but a pooler has dropped the request. A later session
-        may get the requested schema, for example without the pooler. It then finds this record, and
-        refuses to create a second set of tables.
+        The database URL has put `dropped` into the search path, but a connection pooler has ignored
+        that setting. A later session may get the requested search path, for example without the
+        pooler. That session then finds this record, and refuses to create a second set of tables.
         """
         schema, _ = yield from self._schema()
         rows = yield Sql(

@@ -161,8 +161,9 @@ class SessionCheck:
         if expected or found:
             is_safe = expected in ("", found)
         else:
-            # The tables don't exist yet. If our other set of tables (the Inbox's or the Outbox's)
-            # does exist, the new ones must be created beside it, or in the requested schema.
+            # The tables that we are checking (the Inbox's or the Outbox's) don't exist yet. If the
+            # other of those two sets of tables exists, accept the session only if it would create
+            # the new tables in that set's schema, or in the requested schema.
             home = _first(wanted, with_any) or _first(present, with_any)
             is_safe = not home or _first(present, existing) in (_first(wanted, existing), home)
         path = ", ".join(map(_quoted, wanted))

@@ -471,7 +471,8 @@ def store_crl(path: Path, crl: RevocationList, trust: TrustFile | None = None) -
 def import_crl(path: Path, crl: RevocationList, now_ms: int) -> None:
     """Store a CRL as `store_crl` does, but without assuming that it is in use.
 
-    If the CRL has expired or is dated in the future, it may only be stored beside the CRL in use.
+    A CRL that has expired or is dated in the future doesn't replace a valid one. It can still be
+    stored, in a separate file for unused CRLs.
     """
     _store(path, crl, TrustFile(path / files.TRUST), [], now_ms)
 

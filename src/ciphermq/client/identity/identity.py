@@ -259,8 +259,9 @@ class Identity:
         """
         changed = verifier.merge(self.directory.set_aside_crls(), clock.now_ms())
         if changed and {crl.der for crl in verifier.revocation_lists} != on_disk[1]:
-            # A CRL that was stored as unused has now come into use, but the file of current CRLs
-            # could not be updated.
+            # A stored CRL that was unused has now come into use, but the file of current CRLs could
+            # not be updated. Remember what is on disk, so that `refresh` doesn't mistake the
+            # outdated file for a new one.
             self._outdated = on_disk
         return changed
 

@@ -54,17 +54,18 @@ def update(directory: Path, authority: CaDirectory, *, doubts_clock: bool = Fals
                 certificate_file.replace(path, newest)
                 written.append(path)
             elif dates.has_begun(newest, now_ms()) and not dates.has_begun(present, now_ms()):
-                # The certificate in this directory is later than `newest`, but is not valid yet.
-                # Either it was issued while the clocks were ahead, or our clock is behind. We only
-                # add `newest` as a fallback, and the process that mounts the directory chooses by
-                # its own clock. If we replaced the certificate, a broker could bring the older one
-                # back by confirming our wrong time.
+                # The directory's certificate is dated later than `newest`, and is not valid yet.
+                # Either it was issued while the clocks were ahead, or our clock is behind now. So
+                # keep it, and add `newest` only as a fallback: the process that mounts the
+                # directory chooses between them by its own clock. Replacing it would be unsafe,
+                # because our clock may be behind, and a hostile broker that confirms this wrong
+                # time could then bring the older certificate back.
                 written += certificate_file.set_former(path, newest)
         stored = files.read_crls(directory) if found else ()
         before = files.crls_of(directory, authority.certificate)
         # The directory holds only one CRL of this CA, so writing the new `crl` replaces the old
-        # one. We do that only if merging the two would yield `crl` itself, with no extra revocation
-        # from the old CRL.
+        # one. That must not undo a revocation. So write `crl` only if merging it with the old CRL
+        # yields just `crl`, with no further revoked certificates.
         (merged,) = crl_merge.merge([crl], before, now_ms())
         is_whole = (merged.der, merged.serials) == (crl.der, crl.serials)
         is_new = found and crl.der not in stored and is_whole

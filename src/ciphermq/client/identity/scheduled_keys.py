@@ -52,9 +52,9 @@ _MAX_DERIVED_DAYS: Final = limits.CA_LIFETIME // limits.DAY
 following it would keep the process busy for minutes.
 """
 _DAYS_AHEAD: Final = 400
-"""How many days into the future to search for a daily key that another copy of this identity has
-registered with the broker. If that copy's clock was a year ahead, it may have deleted all keys
-before that one.
+"""How many days into the future to search for an unknown daily key. Another copy of this identity,
+whose clock was up to a year ahead, may have registered such a key with the broker, and deleted its
+own earlier keys.
 """
 _RECORD_GRACE_MS: Final = 2 * 3_600_000
 """Extra lifetime for a key record. A client notices that the next key is due only at its hourly
@@ -111,9 +111,9 @@ class ScheduledKeys(SealingKeys):
         sealing = directory.state / files.SEALING
         if not (sealing / SEEDS).exists():
             certified_ms = dates.to_ms(directory.certificate().not_valid_before_utc)
-            # A seed yields only the keys from its own day on. So start it well in the past: another
-            # copy of the identity may have begun its schedule earlier, and this machine's clock may
-            # be ahead.
+            # The daily keys are derived from a secret seed, which can't yield keys for days before
+            # its start. So start the seed well in the past: another copy of the identity may have
+            # begun its schedule earlier, and this machine's clock may be ahead.
             day = min(clock.now_ms(), certified_ms) // DAY_MS - schedule.limit_days
             _make_first_seed(sealing, secret, token, day)
         super().__init__(sealing, secret, token=token)
@@ -200,8 +200,9 @@ class ScheduledKeys(SealingKeys):
         """Remove deleted keys from the keyring.
 
         `held` has the seeds (the secrets from which daily keys are derived) that the caller has
-        read. Another thread may already have read newer seeds, and derived keys from them. So a
-        derived key is removed only if it is older than what `held` can yield.
+        read. Another thread may already have read newer seeds, and derived keys from them. Those
+        keys must stay. So we remove a derived key only if its seed is older than all seeds in
+        `held`, or if its seed in `held` now starts after the key's day.
         """
         first_days = {each.made_ms: each.seed.day for each in held}
         for seed, key in list(self._derived.items()):
@@ -302,9 +303,10 @@ class ScheduledKeys(SealingKeys):
             theirs, mine = self._find(known.key_id), self._find(ours.key_id)
             return theirs is not None and (mine is None or theirs[1:] > mine[1:])
         # The key in the broker's record is unknown here, so it may come from a new seed that
-        # another copy of the identity has made. The broker's record gives way to ours only if it is
-        # older than our seed. Comparing the records' versions would not do: at its next rotation,
-        # this copy would then register a key from the replaced seed, which a thief may have.
+        # another copy of the identity has made. We replace the broker's record with ours only if it
+        # is older than our seed. Comparing the two records' versions would be unsafe: after this
+        # copy's next key change, our record would have the higher version. It would then bring back
+        # a key from the replaced seed, which a thief may have.
         present = self._seeds.held[-1]
         if known.not_before_ms < max(present.made_ms, present.seed.day * DAY_MS):
             return False

@@ -147,9 +147,9 @@ class SealingKeys:
         An identity with a rotation schedule also searches the keys of future days, because a copy
         of it whose clock was ahead may have registered one.
 
-        `made_ms` is the date on the data that was encrypted to the key. It limits that search to
-        the keys that may have been in use on that date. So pass it only if it shows how far the
-        other clock was ahead.
+        `made_ms` is the timestamp of the data that was encrypted to the key. If it is given, only
+        the keys that may have been in use at that time are searched. So pass it only if the
+        timestamp comes from a clock that was as far ahead as the one that chose the key.
         """
         self.reload()
         return key_id in self.keyring
@@ -350,8 +350,8 @@ def locked(directory: Path) -> Iterator[None]:
 class UnapprovedKey:
     """A placeholder for one of this identity's keys that FIPS 140 mode forbids.
 
-    Messages that were sealed to the key wait until the mode is turned off. The identity can still
-    rotate to a new key.
+    Messages that were encrypted to this key can't be opened until FIPS mode is turned off. The
+    identity can still rotate to a new key.
     """
 
     blocking: Final = False

@@ -201,8 +201,9 @@ def wrap_identity(
             raise UsageError(f"the identity {settings.name!r} uses {held.address()} already")
         secret: bytes | None
         if (path / files.HSM_WRAPPED).exists():
-            # A token already protects this identity. If it uses the same key, this is a rerun after
-            # a crash, and we complete the change. If it uses another key, the call is a mistake.
+            # A token already protects this identity. If the protecting key is `key_id`, the command
+            # is being repeated after a crash, and we complete the change. If it is another key, we
+            # refuse.
             known = wrapping.read(path / files.HSM_WRAPPED)
             if known.id != key_id:
                 raise UsageError(

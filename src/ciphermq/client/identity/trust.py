@@ -166,11 +166,11 @@ class TrustFile:
         self._change(change)
 
     def _carry_versions(self, content: TrustContent, client: str, pin: str) -> bool:
-        """Keep the record versions of a client that was allowed any key, and now gets a fixed one.
+        """Tie `client` to one certificate key, if its key was allowed to change so far.
 
-        `pin` is the digest of the certificate key to trust from now on. It is put into the entries
-        of `client` and of its groups. Those entries keep their record versions, because a broker
-        could otherwise serve an older record.
+        `pin` is the digest of that key. It is put into the entries of `client` and of its groups.
+        Those entries keep the highest record versions seen so far, because a broker could otherwise
+        serve an older record.
 
         Returns False, and changes nothing, if `client` is unknown or is already tied to one key.
         """

@@ -24,8 +24,8 @@ dead connections, or none at all.
 """
 
 _MOST_BLAMED_ON_OUTAGE: Final = 3
-"""How many failures of one message are blamed on a recent outage, although the database answers
-again. Those failures don't count as delivery attempts.
+"""When a handler fails just after a database outage, we blame the outage, even if the database
+answers again, and count no delivery attempt. This is how often we do so for one message.
 
 A slow handler can make the database close both the handler's and the Inbox's idle connection, which
 looks like an outage. Without this limit, its message would be retried forever, and would never

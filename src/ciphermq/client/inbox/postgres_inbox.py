@@ -269,9 +269,9 @@ class PostgresInbox(RemoteInbox):
     def claim(self, connection: object, origin: DeliveryInfo, index: int) -> bool:
         """Internal: record in the open transaction that one message is done, without a receiver.
 
-        Returns whether the message is new. The caller must commit even for a duplicate. Another
-        transaction's entry can be visible before it is durable, and this commit waits until it is.
-        Raises `BatchTooOld`, `DuplicateConflict` or `InboxError`.
+        Returns whether the message is new. The caller must commit even for a duplicate. The earlier
+        entry for a duplicate can be visible before it is durable, and the caller's commit waits
+        until that entry is durable. Raises `BatchTooOld`, `DuplicateConflict` or `InboxError`.
         """
         work = [(origin, 1 << index)]
         if not (is_new := self._application.run(connection, self._claim(work)) == [0]):
@@ -281,7 +281,10 @@ class PostgresInbox(RemoteInbox):
     def _claim(
         self, work: tables.Work, seq: int = 0, handler_timeout: float = 0
     ) -> Operation[list[Bitmap]]:
-        """Write the entries of `work`. Only a service's Inbox uses `handler_timeout`."""
+        """Record the messages in `work` as done, and return those that were done before.
+
+        `handler_timeout` is ignored here. It exists for the subclass that a `Service` uses.
+        """
         return tables.claim(work, sightings_of(work), self._now_ms(), seq)
 
     def prune(self) -> int:
@@ -331,8 +334,9 @@ class PostgresInbox(RemoteInbox):
         A receiver waits for these transactions, so each deletes only a limited number of entries.
 
         Entries are deleted only up to a stored cut-off time. A new cut-off can't be used until all
-        older snapshots have ended, and a busy database always has such a snapshot. So first delete
-        what the previous cut-off allows.
+        database snapshots from before it have ended, and a busy database always has an open
+        snapshot. So first delete the entries that the previous cut-off allows, and only then store
+        a new cut-off.
         """
         if self._is_prune_due():
             yield self._forget

@@ -237,9 +237,9 @@ def find(work: Work, marked: Mapping[_Key, Bitmap] | None = None) -> Operation[l
             same = digest == origin.digest[:SHORT_DIGEST]
             earlier = bitmap.of(places or ()) & ~(marked or {}).get(_key(origin, queue), 0)
             if earlier and queue == queue_of(origin):
-                # If the sender has reused the id, there are rows for several digests. The digest
-                # with the most messages comes last in the result, so that digest counts as the
-                # original.
+                # If the sender has used this id for different batches, there is a row for each
+                # batch's digest. The batch with the most done messages counts as the original. Its
+                # row comes last in the result, and so decides the value of `reused`.
                 reused = not same
             if same:
                 entries[queue] = earlier
@@ -497,9 +497,10 @@ def forget_before(now_ms: int, remember_ms: int) -> Operation[None]:
     )
     if notes != stored_notes:
         yield from _update_streams_row(prune_history.ROW, notes)
-    # The Inbox refuses unknown batches from before the cut-off. So advance the cut-off only to the
-    # newest batch that is really deleted. If all clocks are ahead, a later cut-off would make the
-    # Inbox refuse every new batch once the clocks are corrected.
+    # The Inbox refuses unknown batches from before the cut-off time. So set the cut-off just after
+    # the newest batch that will really be deleted, and not to `old_ms` itself. If all clocks are
+    # ahead, `old_ms` may lie in the future, and the Inbox would then refuse every new batch once
+    # the clocks are corrected.
     old = yield Sql(
         "SELECT batch_id FROM ciphermq_inbox_done WHERE sender <> '' AND batch_id < $1::bytea"
         " ORDER BY batch_id DESC LIMIT 1",

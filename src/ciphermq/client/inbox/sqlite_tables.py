@@ -271,9 +271,10 @@ class InboxTables:
         forgotten.
         """
         if bits and (carrier := _carrier_of(origin)) is not None and origin.carrier is not None:
-            # Earlier releases know these messages by the id of the batch that carried them, so
-            # record that id too. If the sender has reused that id, ignore the conflict, because a
-            # stored message must still be able to finish.
+            # An Outbox has packed these messages, which have ids of their own, into a larger batch
+            # (the carrier). Earlier releases identify them by the carrier's id, so record that id
+            # too. If the sender has reused the carrier's id, ignore the conflict, because it must
+            # still be possible to mark a stored message as done.
             with suppress(DuplicateConflict):
                 self.mark(carrier, bits << origin.carrier.start)
         if bits and retry_queue_of(origin):
@@ -383,9 +384,10 @@ class InboxTables:
             return
         remember_ms, now_ms = int(self._remember * 1000), self._now_ms()
         old_ms = self._decide_on_prune(now_ms, remember_ms)
-        # The Inbox refuses unknown batches from before the cut-off. So advance the cut-off only to
-        # the newest batch that is really deleted. If all clocks are ahead, a later cut-off would
-        # make the Inbox refuse every new batch once the clocks are corrected.
+        # The Inbox refuses unknown batches from before the cut-off time. So set the cut-off just
+        # after the newest batch that will really be deleted, and not to `old_ms` itself. If all
+        # clocks are ahead, `old_ms` may lie in the future, and the Inbox would then refuse every
+        # new batch once the clocks are corrected.
         old = self._store.ask(_NEWEST_BEFORE, {"id": old_ms.to_bytes(6, "big")})
         before_ms = max((made_ms(each) + 1 for row in old for each in row if each), default=0)
         with self._store.transaction():

@@ -82,7 +82,7 @@ class AddingKey:
             return None
         # During development, ./ciphermq may be deleted and made anew while a web server keeps
         # running. No relay could then send the rows that the server encrypts under the old
-        # identity. So notice at once when the certificate file changes.
+        # identity. So stop using the cached key as soon as the certificate file changes.
         if _certificate_written_ns(identity) != self._checked_file:
             return None
         checked = 0 <= now_ms() - self._checked_ms < IDENTITY_RECHECK * 1000

@@ -21,10 +21,11 @@ from a backup.
 """
 
 RESENT: Final = "ciphermq: resent to "
-"""With a receiver's name appended, this is the name of a stored time: the end of the period that
-the last `resend` to that receiver has covered. `resend` follows a restore of the receiver's
-database. So a receipt that reports only batches from before this time (its `reached_ms` is lower)
-may report work that the restore has undone.
+"""The prefix for the name of a cut-off time that `resend` stores. The receiver's name is appended.
+
+`resend` is called after the receiver's database was restored from a backup, and the cut-off is
+later than all batches sent until then. A receipt that reports only earlier batches (its
+`reached_ms` is below the cut-off) may report work that the restore has undone.
 """
 
 RESENT_AT: Final = RESENT + "{} at"

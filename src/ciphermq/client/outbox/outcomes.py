@@ -517,7 +517,8 @@ def settle(
         rejectable = owed[base, number] if kind == "cancelled" else rejected
         bits = _bits(unsettled) & (rejected & rejectable | done)
         route = routes.get(number)
-        # A receipt for another queue shows only that the broker has misrouted the message.
+        # Ignore a receipt from a queue or receiver that this row was not sent to. Such a receipt
+        # shows only that the broker has misrouted the message.
         if not bits or route is None or where not in destinations(route):
             continue
         settled += bits.bit_count()
@@ -579,8 +580,9 @@ def _keep_rejected(
 ) -> Operation[None]:
     """Record which of the `answered` rows a receipt has rejected, and keep their payloads.
 
-    `are_kept` says whether the payloads of all these rows have already been stored. If not, and no
-    service uses the Outbox, only the rows that block their ordering keys are recorded.
+    `are_kept` says whether the payloads of all these rows have already been stored. If they have,
+    or if a `Service` uses the Outbox, every rejected row is recorded. Otherwise only the rejected
+    rows that block their ordering keys are recorded.
     """
     rows = [row for row in answered if row.is_rejected]
     if rows and not (are_kept or (yield from rejected_messages.is_of_service())):
@@ -621,10 +623,11 @@ def _is_after_restore(receipt: VerifiedReceipt, rows: Rows) -> bool:
 def _owe_again(base: bytes, bits: Bitmap, where: Destination, now_ms: int) -> Operation[None]:
     """Resend messages that were rejected, and then reported as done by an untrusted receipt.
 
-    The receipt is untrusted because it may be from before a restore of the receiver's database. It
-    still shows that the messages' dead letters were redriven, so the broker no longer has them.
-    Messages whose payloads were not kept can't be resent. They are recorded as failed, because
-    nothing else would show that they may be lost.
+    The "done" receipt may be from before a restore of the receiver's database, so the work may have
+    been undone. The receipt does show that the messages' dead letters were moved back to their
+    queue and consumed, so the broker no longer has a copy. Messages whose payloads were not kept
+    can't be resent. They are recorded as failed, because nothing else would show that they may be
+    lost.
     """
     queue, receiver = where
     found = yield Sql("SELECT id, receivers, routing_key FROM ciphermq_outbox_route ORDER BY id")
@@ -662,7 +665,10 @@ def _owe_again(base: bytes, bits: Bitmap, where: Destination, now_ms: int) -> Op
 def _replaceable(
     receipt_ids: list[bytes], where: Destination, routes: Mapping[int, Route]
 ) -> Operation[set[bytes]]:
-    """Return the ids of the stored rejection receipts that a "done" from `where` may overrule."""
+    """Return those of the stored rejection receipts, `receipt_ids`, that a "done" may overrule.
+
+    `where` is the queue and the receiver that the new "done" receipt names.
+    """
     if not receipt_ids:
         return set()
     rows = yield Sql(
@@ -676,9 +682,9 @@ def _may_replace(stored: bytes, where: Destination, routes: Mapping[int, Route])
 
     `where` is a queue and a receiver. Both receipts must concern the same delivery: if a message
     went to several queues, one receiver's "done" must not hide another receiver's rejection. But
-    receivers that share a queue may answer for each other. The Outbox no longer knows the route on
-    which it sent the message. So another receiver's "done" counts only if every route to the
-    rejecting receiver also leads to that other receiver.
+    receivers that share a queue may answer for each other. By now the Outbox no longer knows which
+    route (set of receivers) it used for the message. So another receiver's "done" counts only if
+    every route that includes the rejecting receiver also includes that other receiver.
     """
     try:
         said = parse_receipt(stored).record

@@ -61,8 +61,9 @@ REPLACE_BITS: Final = (
 bitmap of messages.
 """
 
-# These fragments are used in subqueries, not joins, because for a join PostgreSQL may read all
-# outcomes, which are kept for a week by default.
+# These SQL fragments find the rejections and the kept payload that belong to the index entry `e`.
+# They are used in subqueries, not joins, because for a join PostgreSQL may read the whole table of
+# outcomes, which by default covers a week.
 _ITS_OUTCOMES: Final = (
     "FROM ciphermq_outbox_outcome o WHERE o.id = e.id AND o.receipt = e.receipt AND o.done = 0"
     " AND length(o.bits) > 0"
@@ -126,7 +127,11 @@ def mark_as_services() -> Operation[None]:
 
 
 def is_of_service() -> Operation[bool]:
-    """Return whether a service uses this Outbox. The relay may run in another program."""
+    """Return whether a `Service` uses this Outbox.
+
+    The answer is read from the database, because the relay that asks may run in a different process
+    from the `Service`.
+    """
     return (yield from marks.read(marks.SERVICE)) is not None
 
 
@@ -146,7 +151,7 @@ def enter(rows: Sequence[Entry], receipt: bytes, now_ms: int) -> Operation[None]
 
 
 def release(bases: Sequence[bytes], *, keep: bool = False) -> Operation[None]:
-    """Delete the index entries with the ids `bases` that have no rejected messages left.
+    """Remove the row ids `bases` from the index of rejections, if no message is still rejected.
 
     Their payloads are deleted too, unless `keep` is set. A payload row with several messages always
     stays, because `resend` may need the other messages.

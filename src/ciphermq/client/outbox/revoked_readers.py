@@ -196,7 +196,8 @@ class RevokedReaders:
             return True
         try:
             await self._sealer.keys([name])
-        # `Unavailable` can mean that the broker has lost the record, and is waiting for it.
+        # `Unavailable` can mean that the broker has lost the receiver's key record, and is waiting
+        # for the receiver to register it again.
         except (KeyRecordError, Unavailable) as error:
             served = await self._revoked_key(name) if _may_be_revoked(error) else None
             revoked = [served, self._left_out.get(name)]

@@ -118,9 +118,9 @@ class KeyCache:
 
     async def _fetch(self, client: str) -> _VerifiedKey:
         # Let the cached key expire by the wall clock too, because the cache's monotonic clock
-        # stands still while the machine is suspended. This has a second benefit if the wall clock
-        # jumps ahead: the key must then be fetched again, which waits for a connection. So the
-        # clock can be compared with the broker's before a batch gets a wrong date.
+        # stands still while the machine is suspended. This also helps if the wall clock wrongly
+        # jumps ahead. The key then expires, and fetching it again needs a connection. So the client
+        # can compare its clock with the broker's before it gives a batch a wrong date.
         until_ms = now_ms() + self._lifetime_ms
         crls = self._context.identity.verifier.revocation_lists
         if ids.group_owner(client) is not None:

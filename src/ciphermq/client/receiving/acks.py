@@ -395,8 +395,8 @@ class AckFlusher:
         `on_unflushed` is called when the first ack starts to wait for a flush.
 
         `on_done` is called with the number of acked messages that only wait for the Inbox's commit.
-        That happens when batches are finished, and again with the remaining number before the
-        broker gets the acks.
+        It is called when batches are finished. It is called again just before acks are sent to the
+        broker, with the number of messages that are then still waiting.
 
         If `commit_later` is given, `flush` calls it instead of committing to the Inbox, and so
         never blocks.
@@ -514,16 +514,18 @@ class AckFlusher:
                 self._answer(settling)
             begins = not self._unflushed
             self._unflushed[id(settling)] = settling
-            # While the application's transaction is open, a SQLite Inbox can't commit other acks.
+            # Don't flush while the application's transaction is open, because a SQLite Inbox can't
+            # commit other acks until that transaction has ended.
             must_wait = settling.in_transaction and self.memory is not None
             if self._finished >= self._flush_threshold and not must_wait:
                 self.flush()
                 return
             if begins:
                 self._on_unflushed()
-            # To report how many acks wait for a flush, we must sum over all unflushed batches.
-            # Doing that for each small part (run) of an Outbox's batch would take quadratic time,
-            # so report only after several such parts.
+            # To report how many acks wait for a flush, we must sum over all unflushed batches. A
+            # batch from an Outbox is split into many small parts (runs), each tracked like a batch.
+            # Summing after each of them would take quadratic time, so for small runs we report only
+            # now and then.
             is_due = share > 1 / _RUNS_PER_BATCH or not len(self._unflushed) % _RUNS_PER_BATCH
             if is_due and not settling.open:
                 self._report_done(sum(each.acked.bit_count() for each in self._unflushed.values()))
@@ -568,9 +570,8 @@ class AckFlusher:
             self._unflushed.pop(id(settling), None)
         self.flush_committed()
         if self._commit_later is not None and self._unflushed:
-            # The flush timer starts only when an ack finds no other ack waiting. While this
-            # transaction's acks were held back, later acks therefore started no timer. So start it
-            # now.
+            # An ack starts the flush timer only if no other ack is waiting. This transaction's acks
+            # were waiting, so the acks that came after them have started no timer. Start it now.
             self._on_unflushed()
 
     def flush(self) -> None:

@@ -57,8 +57,9 @@ class ReceiveBuffer:
     ) -> None:
         """Create the buffer. After `limit` messages have been delivered, `on_over` is called.
 
-        `on_unflushed`, `answer` and `on_done` are passed to `AckFlusher`. `on_done` is left out if
-        the Inbox stores payloads, because the broker then has its acks already.
+        `on_unflushed`, `answer` and `on_done` are passed to `AckFlusher`. `on_done` is not passed
+        if the Inbox stores payloads, because such an Inbox acks messages to the broker as soon as
+        it has stored them.
 
         If `on_commit_error` is given and the Inbox is on another machine, acks are committed in a
         background task. Only `admit_async` and `close_async` wait for that task.

@@ -130,13 +130,15 @@ def _is_plain_function(given: object) -> bool:
 def _begins_stream(arrival: UnsealedBatch, first: int) -> bool:
     """Return whether the batch has its stream's first message, and seems not to be a redelivery.
 
-    If so, no earlier consumer can have taken messages of this stream. The same sign on a later
-    batch of the stream proves nothing: consumers may have acked its successors before the broker's
-    restart, or the batch may be a redriven dead letter.
+    If so, no earlier consumer can have taken messages of this stream (a sender's series of numbered
+    messages). We can't conclude that from a later batch that looks new: other consumers may have
+    acked the batches after it before the broker restarted, or the batch may be a dead letter that
+    was moved back to the queue.
     """
     origin = arrival.origin
-    # After a restart, the broker marks every batch as redelivered. So a batch also counts as new if
-    # none of its messages is settled yet, and its count of earlier deliveries is 0.
+    # After a restart, the broker sets `redelivered` on every batch. So a batch with that flag still
+    # counts as new if none of its messages is settled yet, and its count of earlier deliveries is
+    # 0.
     whole = not origin.redeliveries and arrival.live == bitmap.full(origin.count)
     return first == 1 and (whole or not origin.redelivered)
 
@@ -176,8 +178,9 @@ class GapWatch:
         has created that record.
         """
         self._began_ms = clock.now_ms() if self._strict and inbox is not None else 0
-        """The time from which this receiver expects to get every message. It is stored in the Inbox
-        unless an earlier receiver has stored such a time. 0 means that nothing is stored.
+        """The time from which this receiver expects to get every message. The time is stored in the
+        Inbox, unless an earlier receiver has stored one. It is 0, and is not stored, unless the
+        receiver has an Inbox and `whole_stream=True`.
         """
         self._stored_switches: int | None = None
         self._reader = 0
@@ -239,9 +242,10 @@ class GapWatch:
             skipped = (spans.of_bits(run.first, run.skip) for run in given.runs if run.first)
             settled = spans.of(span for some in skipped for span in some)
             # A resent batch may have empty placeholders for messages that need no resending. They
-            # are acked without being delivered. Add their sequence numbers to the sighting, so that
-            # they are stored when the batch's real messages are acked. A worker that shares the
-            # Inbox may look for gaps right after that.
+            # are acked without being delivered. Add their sequence numbers to the batch's record
+            # (`sighting`), so that they are stored together with the acks of its real messages.
+            # Otherwise a worker that shares the Inbox, and checks right after those acks, could
+            # find these numbers missing.
             sighting = msgspec.structs.replace(sighting, settled=settled)
             self._note([sighting])
         return arrival._replace(origin=msgspec.structs.replace(origin, sighting=sighting))
@@ -323,8 +327,9 @@ class GapWatch:
     def needs_last_check(self) -> bool:
         """Whether a receiver that closes should call `check`."""
         # The broker counts each time that the queue delivers to a different consumer (`switches`).
-        # Our first delivery raises that count, even if it schedules no check. Unless we store the
-        # new count, the next receiver would conclude that another consumer has taken messages.
+        # Our first delivery raises that count. So if the count differs from the one in the Inbox,
+        # we need a last check to store it, even if no check is due. Otherwise the next receiver
+        # would conclude that another consumer has taken messages.
         return self._due is not None or self._stored_switches not in (None, self._counts.switches)
 
     def check(self, run: Callable[[Coroutine[Any, Any, Any]], Any]) -> None:
@@ -383,8 +388,9 @@ class GapWatch:
                 and clock.source.monotonic() >= self._consumer_check_at
             ):
                 # Look for other consumers even while nothing is missing. Otherwise a consumer that
-                # was active long ago would be noticed only at the next gap. It would be assumed to
-                # have taken the missing messages, and the gap would not be reported.
+                # was active long ago would be noticed only when a message next goes missing. We
+                # would then assume that this consumer had taken the message, and would not report
+                # the loss.
                 self._consumer_check_at = clock.source.monotonic() + _CONSUMER_CHECK
                 if self._counts.sees_others:
                     yield self._counts.look()
@@ -426,15 +432,16 @@ class GapWatch:
         """
         counts = self._counts
         if streams.shared(self._reader, counts.since_ms):
-            # Other workers share this Inbox. Their deliveries raise the broker's count too, so the
-            # count reveals nothing.
+            # Other workers share this Inbox. Deliveries to them raise the broker's count too, so
+            # the count can't reveal consumers that don't use this Inbox.
             streams.switches = None
             return
         left = streams.switches
         if not self.reviewed and left is not None and counts.switches_before > left:
-            # The queue has delivered to a different consumer since the last receiver stopped. That
-            # may not have been an outsider: it may have been a receiver of this Inbox that was
-            # killed before it stored the count.
+            # The queue has delivered to a different consumer since the last receiver stopped, so
+            # expect only messages that are sent from now on. We can't be `certain` that this was an
+            # outside consumer: it may have been a receiver of this Inbox that was killed before it
+            # stored the count.
             streams.restart(clock.now_ms(), certain=False)
         streams.switches = counts.switches
         # `since_ms` is 0 until a numbered message has arrived. Until then the Inbox stores nothing
@@ -458,7 +465,8 @@ class GapWatch:
         now = clock.source.monotonic()
         # Unless `whole_stream=True`, the timeout for missing messages must not count time without a
         # connection, or time in which the application blocks. No checks run during such times, so
-        # we cap how much one check can add to the time waited.
+        # they show as a long interval between two checks. We therefore count each interval only up
+        # to a limit.
         passed, timeout = now - self._checked_at, self.timeout
         self._waited += passed if self._strict else min(passed, 2 * _SLOWEST)
         self._checked_at = now

@@ -154,9 +154,9 @@ class ArrivalQueue:
             )
             self._arrived.popleft()
         except (AccessRefused, PreconditionFailed) as error:
-            # The broker has taken the message back, and may have redelivered it here already. We
-            # requeue it so that it comes once more, and the payload is fetched for the new
-            # delivery.
+            # The broker refuses us the chunks, because it has taken the message back. It may have
+            # redelivered the message here already. So requeue the message, to make sure that it
+            # arrives once more, and fetch the payload then.
             _log.info(
                 "fetching a large payload was interrupted, and will resume", reason=str(error)
             )
@@ -176,8 +176,8 @@ class ArrivalQueue:
             self.fetching = False
 
     def _refuse(self, arrival: UnsealedBatch, error: BatchError | NotFound) -> None:
-        # Delete the partial file, or a sender could fill the disk with payloads that no application
-        # gets to see.
+        # Delete the partly downloaded file. Otherwise a sender could fill the disk by sending
+        # faulty payloads, whose files no application would ever remove.
         if self._kept is not None and isinstance(parts := self._kept[1], FileAssembly):
             in_background(parts.remove)
             self._kept = None

@@ -62,12 +62,12 @@ _TEMPORARY: Final = (*TEMPORARY, TransportError, InternalError, ReceiverFault, K
 _MOST_LINGERS: Final = 5
 
 _LINGER_PER_KEY: Final = 0.002
-"""Seconds to pause after sending a receipt, for each message with an ordering key in that receipt
-except the first.
+"""After sending a receipt for N messages that have ordering keys, we pause for N - 1 times this
+many seconds, but at most for twice `RECEIPT_LINGER`.
 
 The receipt for a message with an ordering key is normally sent at once, because the sender holds
-back that key's next message. With many active keys, so many receipts would cost more than the
-messages themselves. The pause lets one receipt cover more messages.
+back that key's next message. But with many active keys, a receipt for each message would cost more
+than the messages themselves. The pause lets the next receipt cover more messages.
 """
 
 _WARNING_INTERVAL: Final = 60.0

@@ -33,8 +33,8 @@ lock, whose holder may be waiting for the event loop or for a database.
 """
 
 _CLOSE_LINGER: Final = 0.05
-"""Seconds that a stopped receiver waits before it requeues its messages one batch at a time. If
-`close` follows within that time, it requeues them all with a single request.
+"""Seconds that a stopped receiver waits before it requeues its messages one batch at a time. We
+wait because `close` often follows, and `close` requeues all messages with a single request.
 """
 
 

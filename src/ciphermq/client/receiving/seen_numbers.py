@@ -189,9 +189,9 @@ class SeenStreams(msgspec.Struct, array_like=True):
     def _lowest(self, sighting: Sighting) -> int:
         """Return the first sequence number that a receiver with `whole_stream=True` expects.
 
-        That is the lowest number that was settled in this batch, whatever the broker says about
-        other consumers. Returns 0 for other receivers, and if the batch can't serve as a starting
-        point.
+        That is the lowest number that was settled in this batch, even if the broker says that the
+        queue has other consumers. Returns 0 for a receiver without that setting, and if the batch
+        can't serve as a starting point.
         """
         if self.evicted_ms and not (sighting.first and sighting.sealed_ms > self.evicted_ms):
             return 0
@@ -207,8 +207,8 @@ class SeenStreams(msgspec.Struct, array_like=True):
         for key, stream in islice(order, surplus):
             del self.streams[key]
             # More messages of the forgotten stream may arrive, and its earlier messages must then
-            # not be reported as missing. So expect only messages that are sealed after the stream's
-            # last batch.
+            # not be reported as missing. So advance `since_ms`, the time from which every message
+            # is expected, to the stream's last batch.
             self.since_ms, self.backlog = max(self.since_ms, stream.at_ms), False
             self.contested = True
             self.evicted_ms = max(self.evicted_ms, stream.at_ms)

@@ -7,9 +7,9 @@ A deleted key can't be restored, so a key is deleted only if three conditions ho
    monotonic clock has measured since. So a broker that lies or is down can't stop the deletion.
    A jump ahead is accepted once the broker has agreed with it for days, or at once if it corrects a
    clock that was visibly behind at the start.
-2. Two checks agree. Each check uses the time of the previous check, which is about an hour ago or
-   more. So after downtime, receivers have an hour to open the waiting messages, and an Outbox's
-   relay has an hour for its rows.
+2. The key was already due at the previous check, which was about an hour ago or more. So after
+   downtime, receivers have an hour to open the waiting messages, and an Outbox's relay has an hour
+   to re-encrypt its rows.
 3. The broker has a newer key record, and reports no waiting message that may need the key. The
    key is also kept if the broker's answer is incomplete, or an Outbox needs it (`outbox_holds`).
    This condition applies only until the hard limit, `max_retention_days`. That limit depends only
@@ -82,13 +82,14 @@ class KeyRetention:
         certified_ms = dates.to_ms(context.identity.certificate.not_valid_before_utc)
         known_ms = max(keys.checked_ms, certified_ms)
         self._started_before_ms = known_ms if self._steady() < known_ms - _SKEW_MS else None
-        """If this machine's clock was clearly behind when this object was created, a time that had
-        already passed by then: that of the last check for old keys, or of the certificate's issue.
-        Otherwise None. A later jump of the clock past this time is a correction, not a fault.
+        """A time that had certainly passed when this object was created, although this machine's
+        clock showed a clearly earlier time. It is None if the clock was not behind like that. If
+        the clock later jumps past this time, the jump counts as a correction, not as a fault.
         """
         self._unconfirmed_ms = max(0, self._steady() - known_ms)
         """By how many milliseconds the clock `_steady` is ahead of the latest time that is known to
-        have passed. Keys are deleted by that known time.
+        have passed. We subtract this amount from that clock before we decide which keys are old
+        enough to delete.
         """
         self._jump: _ClockJump | None = None
         self._interrupted_ms: int | None = None
@@ -220,7 +221,8 @@ class KeyRetention:
     def _confirmed_ms(self) -> int:
         """Return a time that has certainly passed.
 
-        That fails only if this machine's clock and the broker's are wrong in the same way.
+        The result can be too late only if this machine's clock and the broker's are wrong in the
+        same way.
         """
         self._follow_jump()
         steady_ms, wall_ms = self._steady(), clock.now_ms()

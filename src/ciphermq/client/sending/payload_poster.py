@@ -20,8 +20,8 @@ from ciphermq.protocol.message import OutgoingMessage
 
 PAYLOADS_AT_ONCE: Final = 16 * limits.MIB  # limit
 """How many bytes of in-memory payloads a sender sends concurrently. A single payload may be larger.
-The first megabytes keep sender and broker busy, and the rest allows for payloads of different
-sizes.
+A few megabytes would be enough to keep the sender and the broker busy. The limit is higher to allow
+for a mix of payload sizes.
 """
 
 

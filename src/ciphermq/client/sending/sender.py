@@ -318,8 +318,8 @@ class Sender:
             _fail(group, error)
             return True
         if batch.waiting:
-            # `waiting` is 0 if all callers gave up while we waited for a hardware token. The batch
-            # is then not sent.
+            # Send the batch only if some caller still waits for one of its messages. All callers
+            # may have given up while sealing waited for a hardware token.
             self._unconfirmed += batch.count
             batch.in_flight = self._publisher.send(
                 self._stream,
@@ -361,9 +361,9 @@ class Sender:
         batch.done(sealed.batch_id, error)
 
     def _take(self) -> BatchGroup[_UnconfirmedMessage] | None:
-        # The batcher holds a partial batch back while the unconfirmed messages in flight outnumber
-        # the batch's own. The messages of `send_many` are not counted for that, because some of
-        # them may always be in flight, and would delay single messages indefinitely.
+        # The batcher holds a partial batch back until it has at least `_unconfirmed` messages. That
+        # count leaves out the unconfirmed messages of `send_many`, because some of those may always
+        # be in flight, and would delay single messages indefinitely.
         group = self._batcher.take(self._unconfirmed)
         if group is not None:
             self._message_left.set()

@@ -136,8 +136,9 @@ class Sender:
         return self._loop.start(self._confirmed(answer))
 
     async def _confirmed(self, answer: asyncio.Future[str]) -> str:
-        # This is a method so that it refers to the sender. An unconfirmed message then keeps the
-        # client open, even if the program has dropped the client.
+        # This coroutine doesn't use `self`, but is a method so that it holds a reference to the
+        # sender while it waits. An unconfirmed message thereby keeps the client open, even if the
+        # program no longer refers to the client.
         return await result_of(answer)
 
     def send_file(

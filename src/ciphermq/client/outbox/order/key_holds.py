@@ -76,7 +76,10 @@ def add(entry: Entry) -> Operation[None]:
 
 
 def deleting(seqs: Sequence[int]) -> Sql | None:
-    """Return the statement that deletes the holds with these `seq` values, for `together`."""
+    """Return the statement that deletes the key-blocking entries (holds) with these `seq` values.
+
+    The caller runs the statement with `together`. The result is None if `seqs` is empty.
+    """
     return for_any(f"DELETE FROM {_FAILED} WHERE seq = ANY ($1::bigint[])", seqs)
 
 
@@ -106,7 +109,7 @@ def note_in_kept(bases: Sequence[bytes], routes: Iterable[int] = ()) -> Operatio
 
 
 def restore(kept: Mapping[int, bytes]) -> Operation[None]:
-    """Recreate the holds of resent messages that were added with ``on_reject="hold"``.
+    """Recreate the key-blocking entries (holds) of resent messages that had ``on_reject="hold"``.
 
     `kept` maps the `seq` of each kept payload to its row's id.
     """
@@ -137,7 +140,7 @@ def find_ended(after: int) -> Operation[tuple[list[int], int]]:
 
 
 def release_ended(seqs: Sequence[int]) -> Operation[None]:
-    """Delete the leftover holds that `find_ended` has found, and unblock their ordering keys.
+    """Unblock ordering keys by deleting the leftover entries (holds) that `find_ended` has found.
 
     A hold stays if its message has been put back for sending in the meantime.
     """

@@ -75,9 +75,9 @@ STAGED: Final = 3
 more rows with the same ordering key to put back.
 
 Every release that supports ordering keys treats such a *staged* row as pending and doesn't send it,
-so the key stays blocked even if `resend` is killed. Only newly inserted rows are staged. A relay
-may already have read an existing row, and then checks only whether that row has become `HELD`
-since.
+so the key stays blocked even if `resend` is killed. Only newly inserted rows get this value. An
+existing row must become `HELD` instead: a relay may have read that row already, and later checks
+only for the value `HELD`.
 """
 
 _NEW: Final = in_index("state = 0")
@@ -357,9 +357,10 @@ def behind(base: bytes, routes: Sequence[int] = ()) -> Operation[list[bytes]]:
 def given_up(bases: Iterable[bytes]) -> Operation[None]:
     """Unblock the ordering keys of the messages in `bases` that were cancelled or forgotten."""
     if entries := (yield from digests(bases)):
-        # `advance` searches for a key's first pending message once for each entry, and each search
-        # steps over all of the key's ended entries. So pass only one entry of each key to
-        # `advance`, and delete the others or mark them as ended here.
+        # For each entry that it gets, `advance` searches for the key's first pending message,
+        # stepping over all of the key's ended entries. That would be slow for many entries of one
+        # key. So pass only one entry of each key to `advance`. The other entries are deleted or
+        # marked as ended here.
         last = {digest: entry for entry, digest in entries.items()}
         keeps = yield from kept_payloads.has_table()
         kept = _KEPT_ROWS if keeps else "0"

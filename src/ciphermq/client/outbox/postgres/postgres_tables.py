@@ -3,16 +3,16 @@
 Applications' transactions only insert, and the only unique indexes that they touch are on a
 sequence or a random id. So they never wait for each other or for the relay. The price is that a
 route (a destination) or a row encryption key appears twice if two transactions store it at the same
-time. The exception is `add_many` with a `source`, which updates that source's position. So two
-transactions with the same source do wait for each other.
+time. There is one exception to the rule that nobody waits: `add_many` with a `source` updates that
+source's position, so two transactions with the same source wait for each other.
 
 The lease is a row, because a pooler in transaction mode doesn't preserve session locks. The lease's
 expiry only decides when another relay may take over. A fencing counter keeps two relays apart: each
 transaction of a relay begins by incrementing that counter, which must still have the value that
 this relay left there. This check also fails after a failover or a restore that has lost the relay's
-last commits. And it fails on any server or table other than the one where the lease was taken,
-because a standby or a backup may lack a row that the relay has read, and give that row's `seq` to
-another message.
+last commits. We also make the check fail on any server or table other than the one where the lease
+was taken. The reason is that a standby or a backup may lack a row that the relay has read, and may
+give that row's `seq` to another message.
 
 A relay sends only what it has committed itself. The relay's commit waits for the disk and the
 synchronous standby, and comes after the application's commit in the WAL. So the application's
@@ -265,11 +265,13 @@ END $by_copy$"""
 `id` and `route`. Each subscriber of a topic has a row with the message's id, so a search by id
 alone reads the rows of all subscribers.
 
-The application's inserts would queue behind a waiting request for the table lock, so the block
-doesn't wait for that lock. The timeout frees the lock if this process freezes before its commit.
-Every statement also works with the old indexes. So the block ignores errors, even one from an event
-trigger that forbids DDL. A later start tries again. ``WHEN OTHERS`` doesn't catch a cancellation,
-such as a statement timeout.
+This SQL block takes the table lock with ``NOWAIT``, because the application's inserts would queue
+behind a waiting request for that lock. The block sets a timeout that frees the lock if this process
+freezes before its commit.
+
+The Outbox also works with the old indexes. So the block ignores errors, even one from an event
+trigger that forbids DDL, and a later start tries again. A cancellation, such as a statement
+timeout, is still raised, because ``WHEN OTHERS`` doesn't catch it.
 """
 
 

@@ -1,8 +1,8 @@
-"""Lets a relay sleep on PostgreSQL, and makes every commit of a message wake it.
+"""Lets an idle relay *sleep*: wait for PostgreSQL's NOTIFY instead of polling for new messages.
 
 PostgreSQL commits transactions that use NOTIFY one at a time, which is slow. So senders notify only
-while the relay sleeps. They learn that from an advisory lock, of which each Outbox has one. Both
-sides only try to take the lock, and never wait for it::
+while the relay sleeps. Each Outbox has an advisory lock, which the relay holds during its sleep, so
+that senders can tell. Both sides only try to take the lock, and never wait for it::
 
     a sender    tries for the lock, shared, until its transaction ends. If refused, it notifies
     the relay   listens, tries for the lock exclusively, looks once more, and sleeps.
@@ -80,14 +80,16 @@ _SET_UP: Final = (
     # while the server is blocked sending notifications to the relay, but `tcp_user_timeout` does.
     " FROM unnest(ARRAY['idle_session_timeout', 'tcp_user_timeout']) AS name"
     f" WHERE current_setting(name, true) IS NOT NULL AND {_IS_LISTENING} AND {_HAS_RIGHTS}"
-    # Don't sleep if two-phase commit is enabled, because senders would then use NOTIFY, and
-    # PostgreSQL refuses PREPARE TRANSACTION after a NOTIFY.
+    # If two-phase commit is enabled, the relay must poll. Waiting for notifications would make
+    # senders use NOTIFY, and PostgreSQL refuses PREPARE TRANSACTION after a NOTIFY.
     " AND current_setting('max_prepared_transactions') = '0'"
-    # Don't sleep if there is a `lock_timeout`. Senders probably have the same one, and then might
-    # not notify: see `_CAN_WAIT`.
+    # The relay must also poll if its session has a `lock_timeout`. Senders probably have the same
+    # setting, and a sender with a short `lock_timeout` doesn't notify: see `_CAN_WAIT`.
     " AND current_setting('lock_timeout') = '0'"
 )
-"""Sets the session's timeouts. It returns no row if the relay must not sleep on this connection."""
+"""The query that prepares a relay's session to wait for notifications, by setting its timeouts. The
+query returns no row if the relay must poll on this connection instead.
+"""
 
 
 class RelayWaker:
@@ -118,7 +120,9 @@ class SleepLock:
         self._connection = connection
         self._wake: Callable[[], None] = lambda: None
         self._is_allowed: bool | None = None
-        """Whether `_SET_UP` allows sleeping on this connection, or None before it has run."""
+        """Whether the connection's settings and rights let the relay wait for a NOTIFY instead of
+        polling. It is None until the query `_SET_UP` has checked that on the current connection.
+        """
         self._retry_at = -math.inf
         self._backoff = polling.OUTBOX_BUSY_POLL
 
@@ -151,8 +155,9 @@ class SleepLock:
                 self._is_allowed = bool(allowed)
         if not self._is_allowed:
             return
-        # Don't sleep while there are rows that can't be sent yet. The relay must keep polling for
-        # those, so taking the lock would only make senders notify for no benefit.
+        # The lock tells senders to notify the relay. Don't take it while the Outbox has rows that
+        # can't be sent yet: the relay must keep polling for those rows, so notifications would gain
+        # nothing.
         ((self.is_held,),) = yield Sql(
             f"SELECT CASE WHEN {_IS_LISTENING} AND {_QUEUE_HAS_SPACE} AND NOT ({has_rows})"
             f" THEN pg_try_advisory_lock({_LOCK}) ELSE false END"
@@ -162,7 +167,8 @@ class SleepLock:
             self._backoff = min(2 * self._backoff, polling.OUTBOX_SLEEP)
             return
         self._backoff = polling.OUTBOX_BUSY_POLL
-        # The previous statement took its snapshot before the lock, so check for rows once more.
+        # A sender may have committed a row, without notifying, after the previous statement took
+        # its snapshot and before that statement got the lock. So check for rows once more.
         if (yield Sql(f"SELECT WHERE {has_rows}")):
             self._notified()
 

@@ -103,11 +103,12 @@ def resend(to: str, since_ms: int, now_ms: int, read: Perform, write: Perform) -
     if send_again is not None:
         # If an ordering key's rows needed several transactions, they were put back as blocked
         # ("staged"), and must now be unblocked. But another `resend` may be running, and may still
-        # have rows to put back. Its routes are `incomplete`, and stay blocked.
+        # have rows to put back. `incomplete` has the routes of such calls, and rows on those routes
+        # stay blocked.
         #
-        # Read the staged rows first, and the running calls second. Then `incomplete` covers every
-        # running call that has staged one of those rows, and the call that finishes last unblocks
-        # them all.
+        # The order of the two reads matters: first the staged rows, then the unfinished calls. That
+        # way, `incomplete` includes the routes of every unfinished call that has staged one of
+        # those rows. The call that finishes last unblocks all the rows.
         found = read(key_order.find_staged(read(_routes_to(to))))
         incomplete = read(_incomplete_routes())
         for entries in key_order.pages([each for each in found if each[1] not in incomplete]):
@@ -213,12 +214,13 @@ def _routes_to(to: str) -> Operation[list[int]]:
 def _distrust_earlier_receipts(to: str, now_ms: int) -> Operation[tuple[int, int, Sql | None]]:
     """Distrust receipts from `to` for the batches sent so far, and resend what lacks a receipt.
 
-    Returns a time that is later than all batches and receipts so far, the number of messages that
-    await a receipt, and an SQL statement. Messages with an ordering key are not resent here, but by
-    that statement. The caller runs it after putting back the lost messages, because those come
-    earlier in each key's order.
+    Returns three values: a time that is later than all batches and receipts so far, the number of
+    messages that await a receipt, and an SQL statement or None. That statement resends the messages
+    that have an ordering key, which this function leaves out. The caller must run it after putting
+    back the messages that the receiver has lost, because those come earlier in each key's order.
 
-    The time comes from the tables, so it is by the relay's clock, like a receipt's `reached_ms`.
+    The returned time is computed from the timestamps in the tables. So it is by the relay's clock,
+    and can be compared with the batch time that a receipt reports (`reached_ms`).
     """
     yield Sql(LOCK)
     routes = yield from _routes_to(to)

@@ -256,9 +256,9 @@ class ActiveRelay:
     async def _admit_retries(self) -> None:
         """Let a few routes retry: those with overdue receipts, and those paused after an error.
 
-        Their rows are the oldest, and so are sent first. If the relay is behind, and other routes
-        are still waiting to be served, retries are admitted only now and then. Otherwise they would
-        pile up ahead of every new message.
+        The rows of those routes are the oldest in the Outbox, and so are sent first. If the relay
+        is behind, and other routes are still waiting to be served, retries are admitted only now
+        and then. Otherwise they would pile up ahead of every new message.
         """
         if self._rows.is_behind and self._rounds_behind < _ROUNDS_WITHOUT_RETRIES:
             self._rounds_behind += 1
@@ -413,8 +413,10 @@ class ActiveRelay:
             while rows and self._capacity(route) > 0 and not self.closing:
                 first = rows[0]
                 data = await self._in_thread(self._rows.load, first.seq)
-                # If the route's queue is missing, it may never be declared. A batch whose messages
-                # have all ended, for example by `cancel`, must not wait for that queue forever.
+                # If the broker has refused this route because its queue is missing, that queue may
+                # never be declared. So check whether the batch is still needed. If all its messages
+                # have ended, for example by `cancel`, it is dropped below instead of being retried
+                # forever.
                 refusal = self.paused.errors.get(route)
                 is_obsolete = isinstance(refusal, Unroutable) and await self._in_thread(
                     self._rows.is_obsolete, first
@@ -628,8 +630,9 @@ class ActiveRelay:
             return
         database = self._rows.database
         waiting: set[int | None] = {*self.paused.until, *(row.route for row in self.in_flight)}
-        # Without a connection the relay may be unable to make batches, so there may be none in
-        # flight. We then also look for waiting rows, and `None` stands for their routes.
+        # Without a connection, the relay may be unable to make batches, so a stall would not show
+        # in `in_flight`. We then also look for unsent rows in the database. If there are any, we
+        # add `None`, which stands for all of their routes.
         if self._parts.client.context.connection.current is None:
             has_rows = query(f"SELECT 1 WHERE {self._rows.keys.has_rows}")
             if await self._in_thread(database.read, has_rows):
@@ -710,8 +713,8 @@ async def seal_rows(
 
     `stream` is the route's sequence numbering, or None if the rows need neither their own ids nor
     numbers. `token` is the random part of the name of the queue for receipts. `keys` are the public
-    keys to encrypt to, by default those of all the route's receivers. The returned batch may
-    contain only the first row.
+    keys to encrypt to, by default those of all the route's receivers. If the first row's headers
+    leave no space to list the rows, the returned batch contains only that row.
     """
     keys, rows = keys or await sealer.keys(route.to), waiting.rows
     if stream is None:

@@ -1,8 +1,9 @@
 """Handles *foreign* rows: those added by an identity with another name, or of another deployment.
 
-Such rows appear when a database outlives a test's broker or a deleted ``./ciphermq``. A relay may
-skip them, because there is no order between two senders' messages. It never marks them as failed,
-because the relay itself may be the one that runs with the wrong identity.
+Such rows appear when a database is reused with a new CA and new identities, as after a test run or
+after ``./ciphermq`` was deleted. A relay may skip these rows, because there is no order between two
+senders' messages. It never marks them as failed, because the rows may be right and the relay may
+have been started with the wrong identity.
 """
 
 from __future__ import annotations

@@ -63,9 +63,9 @@ def review(
     messages for each error.
     """
     sent = f"route = {route:d} AND again_ms > 0"
-    # A row counts as lost if the receiver has answered batches that were sent after it. When the
-    # broker has lost its data, rows get `sent_ms` 0. They must count as lost even without any such
-    # answer, so the bound is at least 1.
+    # A row counts as lost if it was sent before `reached_ms`, the time of a later batch whose
+    # receipt has arrived. When the broker has lost its data, rows get `sent_ms` 0, and must count
+    # as lost even if no receipt has arrived. So `reached_ms` is at least 1.
     reached_ms = max(1, evidence.reached_ms)
     lost = f"{sent} AND sent_ms < {reached_ms:d} AND again_ms <= {now_ms:d}"
     expired: CipherMQError = BatchExpired(EXPIRED_AFTER_SENDING)

@@ -68,7 +68,9 @@ error.
 """
 
 _RELEASE_TIMEOUT: Final = 5.0
-"""How long a cancelled close still waits for the database's thread, which may hang."""
+"""If closing the relay is cancelled, we still wait this many seconds for the database's thread to
+release the relay's lock. The wait is limited because that thread may hang.
+"""
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -445,9 +447,9 @@ class Relay:
         return await self._database.prepare_sleep(self._rows.keys.has_rows)
 
     def _notified(self) -> None:
-        # After a notification, poll once more before sleeping again. A sender of an older release
-        # doesn't notify for a commit that closely follows another, so that commit's rows would be
-        # found late.
+        # After a notification, poll once more before sleeping again. If the application runs an
+        # older release, it sends no notification for a commit that closely follows another. Without
+        # the extra poll, that commit's rows would be found late.
         self._must_poll_once = True
         self._wake()
 

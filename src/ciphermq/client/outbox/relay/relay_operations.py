@@ -65,20 +65,21 @@ encrypted to.
 """
 
 _FEW_ROUTES: Final = 64
-"""The relay reads the list of routes that have messages, and works through it. While more routes
-than this are left, it doesn't read the list again. Reading a long list for each commit would take
-quadratic time.
+"""The relay reads the list of routes (destinations) that have messages, and serves them in turn. It
+reads that list again only when at most this many routes are left to serve. Reading a long list
+again for each commit would take quadratic time.
 """
 
 _NUMBERS_PER_MS: Final = 1000
 """An upper bound on how many sequence numbers a route's messages use in a millisecond, on average.
 
 After the database is restored from a backup, the relay doesn't know which numbers it has used, and
-a number that is used twice would hide a lost message. So the numbering continues at the number that
-this rate gives for the sequence's age. Starting a new sequence would not work, because its batches
-could not reveal the loss of the old sequence's last batches. Each such skip uses one of the
-`MAX_CONFIRMED` ranges that a batch can report, so a relay skips only if there may have been a
-restore.
+a number that is used twice would hide a lost message. So the relay skips ahead, to the sequence's
+age in milliseconds multiplied by this rate. It can't start a new sequence instead, because a
+receiver would then not notice if the old sequence's last batches were lost.
+
+The relay skips only if there may have been a restore. That is because each batch lists the
+confirmed numbers in at most `MAX_CONFIRMED` ranges, and each skip adds a range.
 """
 
 _RANGES: Final = re.compile(r"([0-9]{1,18}, [0-9]{1,18}(, |\Z))*")
@@ -280,7 +281,7 @@ class OutboxTables:
             # The Outbox now sends as another client than before. Each batch tells receivers which
             # sequence numbers the broker has confirmed, and receivers track those for each sender.
             # If the new sender listed the former sender's numbers, receivers would report them as
-            # missing.
+            # missing. So from now on, list only the numbers from `next_number` on.
             yield Sql("UPDATE ciphermq_outbox_stream SET since = next_number")
         yield Sql("DELETE FROM ciphermq_outbox_sender")
         yield Sql("INSERT INTO ciphermq_outbox_sender VALUES ($1::text)", self._name)
@@ -550,10 +551,11 @@ def _drop_sealed(row: SealedRow) -> Operation[None]:
 
 
 def _skip_to(route: int, first: int) -> Operation[None]:
-    """Record a route's unused sequence numbers below `first` as dropped.
+    """Record that a route's numbering skips from its next sequence number to `first`.
 
-    No later batch then tells the receiver that the broker has confirmed those numbers. The route's
-    next number is not advanced here, but when the batch is stored.
+    Each batch tells the receiver which earlier numbers the broker has confirmed, and later batches
+    must leave the skipped numbers out. The route's `next_number` is not advanced here, but when the
+    batch that begins at `first` is stored.
     """
     found = yield Sql(
         "SELECT since, dropped, next_number FROM ciphermq_outbox_stream"
@@ -592,7 +594,7 @@ def _missed(sealed: Sequence[BatchToStore]) -> dict[str, tuple[int, RevokedKey, 
 def _fail_sealed(row: SealedRow, error: CipherMQError, now: int) -> Operation[None]:
     """Drop a stored batch that can never be sent, and record its messages as failed.
 
-    Rows that ask for a receipt are not marked as failed, and stay in the waiting table. They are
+    Messages that ask for a receipt are an exception: their rows stay in the waiting table. They are
     resent or fail later, as if the broker had lost them.
     """
     yield from _drop_sealed(row)

@@ -53,7 +53,9 @@ class RelayClient(NamedTuple):
     receiver: Callable[..., Receiver]
     """The client's method `Client.receiver`."""
     speaks_for: Callable[[str, str], Awaitable[bool]]
-    """The method `KeyCache.speaks_for` of the client's key cache."""
+    """Takes a client id and a name. Returns whether the client has that name, or is a member of the
+    group with that name.
+    """
 
     def confirmed_now_ms(self) -> int:
         """Return the current time if the broker's clock agrees, and otherwise 0.
@@ -242,8 +244,10 @@ class ReceiptTracker:
         del self._arrived[: len(arrived)], self.awaited_by_keys[: len(keyed)]
         for ((said, _, _), message), count in zip(arrived, counts, strict=True):
             message.ack()
-            # `reached_ms` is the time up to which the receiver says that it has seen our batches.
-            # It may claim a time in the future, which must not make every later message look lost.
+            # `reached_ms` is the time up to which the receiver says that it has seen our batches. A
+            # time in the future would make all messages sent before that time look lost. So we cap
+            # the time at now, and don't use such a receipt as evidence of loss at all if it has
+            # settled no message.
             if said.reached_ms <= now_ms() or count:
                 self._schedule.receipt(
                     (said.queue, said.receiver),
@@ -391,8 +395,8 @@ class ReceiptTracker:
         # receipt for the same ids as ours.
         if said.sender != self._context.name:
             raise ReceiptInvalid(f"it is for messages of {said.sender!r}")
-        # Check this before the group's membership, so that an arbitrary signer can't make this
-        # client fetch key records.
+        # Check the destination before the signer. Checking the signer may fetch a group's record
+        # from the broker, and a receipt for an arbitrary group must not cause such a fetch.
         if (said.queue, said.receiver) not in self._tables.reader.destinations:
             raise ReceiptInvalid(f"nothing was sent to {said.receiver!r} in {said.queue!r}")
         try:

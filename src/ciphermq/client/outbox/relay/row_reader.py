@@ -383,8 +383,8 @@ def _oldest(
     """Read a route's oldest rows that must be sent, enough for `batches` batches.
 
     Returns the rows, whether they are all that are waiting, and whether the database contains a row
-    encryption key. A row's body can be 1 MiB, so the search fetches a body only if it is small and
-    on the first page. The other bodies are read once the rows are chosen.
+    encryption key. A row's body can be 1 MiB, so the search for rows fetches at most the small
+    bodies along with their rows. The other bodies are read once the rows are chosen.
     """
     page, has_keys = _FIRST_PAGE, "EXISTS (SELECT 1 FROM ciphermq_outbox_key)"
     condition = f"AND {foreign_rows.not_among(3)}" if skipped else ""

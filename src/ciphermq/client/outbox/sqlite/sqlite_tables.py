@@ -288,7 +288,7 @@ class _Witness:
             self.stored = os.pread(descriptor, 256, 0)
 
     def note_of(self, store: SqliteStore) -> bytes:
-        """Return the note for the database's current state."""
+        """Return the text for the relay's lock file that describes the database's current state."""
         (progress,) = store.ask(
             "SELECT (SELECT seq FROM sqlite_sequence WHERE name = 'ciphermq_outbox_sealed'),"
             " (SELECT position FROM ciphermq_outbox_source WHERE source = ?)",

@@ -30,13 +30,13 @@ CONFLICT_DELAY_MAX: Final = 1.0  # limit
 """The longest delay after any serialisation failure or deadlock."""
 
 _REMEMBERED: Final = 16_384
-"""The most messages whose conflicts are counted. The message whose last conflict is oldest is
-forgotten first.
+"""For how many messages we remember the number of transaction conflicts (serialisation failures and
+deadlocks). Above this limit, the message whose last conflict is oldest is forgotten.
 """
 
 
 class ConflictRetries:
-    """Counts conflicts by message. Threads may share it."""
+    """Counts each message's serialisation failures and deadlocks. Threads may share this object."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()

@@ -135,8 +135,11 @@ async def _result_of(awaitable: Awaitable[object]) -> object:
 def in_context(
     call: HandlerCall, context: Context, work: Coroutine[Any, Any, object]
 ) -> Generator[Any, Any, object]:
-    """Await `work` with the variables of `context`. A task would do the same, but would cost two
-    passes of the event loop for each message."""
+    """Await `work` with the context variables of `context`.
+
+    Running `work` in a task of its own would have the same effect, but would cost two iterations of
+    the event loop for each message.
+    """
     try:
         awaited = context.run(work.send, None)
         call.has_waited = True

@@ -147,7 +147,7 @@ class KeyOrder:
                 self._warn_if_full(now)
                 break
         if source.feed.failure is None:
-            # The worker that waits for deliveries may be another one, and may need waking.
+            # Another worker may be blocked waiting for deliveries. Wake it if it has work now.
             self._wake_if_needed(now)
         self._worker_waits = True
         self._loop.full = now < self._pause.until or queues.size >= limits.PREFETCH_BYTES
@@ -306,8 +306,8 @@ class KeyOrder:
         # succeeded.
         failed = (settling.nacked | settling.timed_out) & ~settling.committed & message.bits
         # `first` is the next waiting message with this ordering key. After a failure or a
-        # redelivery, that is the call's own message again. Only that case matters below, so
-        # otherwise we set `first` to None.
+        # redelivery, it is another attempt at the message that has just finished. The code below
+        # cares only about that case, so set `first` to None if it is a different message.
         if first is not None and identity_of(first.message) != identity_of(message):
             first = None
         if not failed:
@@ -318,13 +318,14 @@ class KeyOrder:
             if self._reject_if_exhausted(first):
                 return
         elif not settling.delivery.lost:
-            # The message is not kept for a retry here. It was rejected, or it was requeued at the
-            # broker because all handlers had hung.
+            # The message has failed, but this receiver won't retry it. It was rejected, or it was
+            # requeued at the broker because all handlers had hung.
             if not call.is_overdue:
                 self._failures.pop(identity_of(message), None)
             self._free_after_reject(key)
             return
-        # This worker asks for its next call at once, so no other worker needs waking.
+        # Freeing the key may make its next message ready. We wake no other worker for that message,
+        # because this worker asks for its next call at once.
         self._queues.free(key)
         if first is not None:
             self._timer.check_soon()  # schedule the end of the message's back-off
@@ -407,8 +408,8 @@ class KeyOrder:
         return all(message.settled or message.settling.delivery.lost for message in overdue)
 
     def supervise(self, now: float, supervise_calls: Callable[[float], float]) -> float:
-        # `supervise_calls` may suspend or resume the receiver. The waiting messages must be
-        # requeued in both cases, so we check before and after it.
+        # A suspended receiver must requeue its waiting messages. `supervise_calls` may end a
+        # suspension or begin one, so we check both before and after that call.
         self._requeue_if_suspended()
         delay = supervise_calls(now)
         self._requeue_if_suspended()

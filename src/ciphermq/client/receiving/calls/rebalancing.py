@@ -1,10 +1,10 @@
 """Rebalancing: lets a queue's other consumers have the messages that wait here behind slow calls.
 
-A prefetch that suits fast handlers can be hours of work for slow ones, and a lone consumer gets
-whole batches. So a receiver that is behind asks the broker whether its queue has other consumers.
-If it has, the receiver releases the messages that it has not started, and the broker distributes
-them. From then on the receiver limits its prefetch to match its rate, or it would get the same
-messages back.
+A prefetch that suits fast handlers can be hours of work for slow ones. And a consumer that is alone
+on its queue is given whole batches at a time. So a receiver that is behind asks the broker whether
+its queue has other consumers. If there are any, the receiver requeues (releases) the messages that
+it has not started, and the broker distributes them. From then on the receiver limits its prefetch
+to match its speed, or it would get the same messages back.
 
 Releasing a message doesn't use up a delivery attempt. But the message counts as redelivered, which
 costs a service two more transactions. So a receiver that is alone or fast releases nothing.
@@ -55,9 +55,10 @@ class Rebalancer:
         """The limit on the prefetch, in messages, or None if no backlog has been released yet."""
         self._running_at_release: list[HandlerCall] = []
         """The calls that were running when the waiting messages were last released to other
-        consumers. Such a release starts a new consumer at the broker, whose prefetch doesn't count
-        these calls' messages. So we deduct the number of these calls from the limit on the
-        prefetch.
+        consumers. After such a release, this receiver consumes through a new consumer at the
+        broker. The messages of these calls belong to the old consumer, and so don't count towards
+        the new one's prefetch. To make up for that, we lower the prefetch by the number of these
+        calls that are still running.
         """
         self._watching: asyncio.Task[None] | None = None
 

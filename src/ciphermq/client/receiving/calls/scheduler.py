@@ -338,9 +338,9 @@ class HandlerScheduler:
         tried = self._settler.timed_out(call).action is Disposition.NACK
         for message in (call.message, *call.redeliveries):
             message.settling.timed_out |= message.bits
-            # An Inbox that stores payloads counts attempts in its database, which the handler may
-            # still be using. So its message is not nacked here, but in `_end`, once the handler
-            # returns.
+            # An Inbox that stores payloads records a nack in its database, which the handler may
+            # still be using. So with such an Inbox, the call's own message is not nacked here, but
+            # in `_end`, once the handler returns.
             if inbox is None or not inbox.store_payloads or message is not call.message:
                 message.settling.take_away(message.bits, tried=tried)
 
@@ -352,8 +352,9 @@ class HandlerScheduler:
             for message in (member.message, *member.redeliveries):
                 message.settling.timed_out |= message.bits
                 message.settling.take_away(message.bits, tried=False)
-        # Of the transaction's messages, only the one whose handler is running stays in the table of
-        # calls. Redeliveries of the other messages then don't wait for that handler to return.
+        # A redelivered message waits while the table of calls has an earlier call for it. So end
+        # the calls of all messages except the one whose handler is still running. Their
+        # redeliveries then don't have to wait for that handler to return.
         running = call.message
         for member in call.members:
             if member.message is not running:

@@ -147,8 +147,8 @@ class SharedTransactionPlanner:
             # The call never started: its message was requeued for another consumer while it waited.
             return
         took = call.ended - call.timeout_start
-        # The time of an unshared call includes its commit, which sharing would save. So if the call
-        # was only somewhat slow, we try sharing again now and then.
+        # `took` includes the call's own commit, which a shared transaction would save. So if the
+        # call was only somewhat slow, we still try a shared transaction now and then.
         may_retry = took < _SLOW_CALL and call.ended > self._retry_at
         if self._size < 2 and (took < SHARED_TRANSACTION_TIME or may_retry):
             self._size = 2
@@ -169,9 +169,10 @@ class SharedTransactionPlanner:
             self._size = max(self._size, self._fitting_size(call))
 
     def shared_call_timed_out(self, call: SharedCall) -> None:
-        """Stop sharing transactions for a while if sharing may have caused this timeout. That
-        happens when a handler opens a second connection, which waits for the locks of an earlier
-        call in the same transaction.
+        """Give each message its own transaction for a while, if sharing may have caused a timeout.
+
+        Sharing causes a timeout when a handler opens a second database connection, and that
+        connection waits for locks that an earlier call has taken in the shared transaction.
         """
         message = call.message
         if message is not call.messages[0] and not message.settling.committed & message.bits:

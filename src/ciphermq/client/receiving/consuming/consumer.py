@@ -201,10 +201,10 @@ class QueueSubscription:
     def suspend(self, *, final: bool) -> None:
         """Ask for no deliveries until `resume`. Those that have arrived can still be settled.
 
-        The broker's credit, its permission to deliver more messages, can't be taken back. So the
-        consumer is cancelled. Unless the suspension is `final`, a consumer without credit replaces
-        it, so that the broker keeps the queue and can still end the subscription. An exclusive
-        consumer is not replaced, so that a standby can take over.
+        Once we have allowed the broker to deliver more messages (given it credit), we can't take
+        that back. So the consumer is cancelled. Unless the suspension is `final`, a consumer that
+        asks for no messages replaces it, so that the broker keeps the queue and can still end the
+        subscription. An exclusive consumer is not replaced, so that a standby can take over.
         """
         self._suspended = self._must_retire = True
         self._final = final
@@ -303,9 +303,9 @@ class QueueSubscription:
                 # The cancel above may have timed out. Make sure that the broker doesn't go on
                 # delivering messages that nobody takes.
                 consumer.connection.abandon(consumer.number)
-                # A `suspend` may still be in progress. It cancels the consumer without returning
-                # the unacked messages to the queue. So mark the consumer as cancelled, and
-                # `_requeue_retired` below requeues those messages.
+                # If a `suspend` is still in progress (`_must_retire`), it may have cancelled the
+                # consumer without returning the unacked messages to the queue. So mark the consumer
+                # as `retired`, which makes `_requeue_retired` below requeue those messages.
                 consumer.retired |= self._must_retire
             self._requeue_retired()
             self._context.connection.remove_listener(self)
@@ -471,9 +471,9 @@ class QueueSubscription:
         if self.exclusive:
             # The broker accepts an exclusive consumer only when no earlier consumer has unacked
             # messages, apart from transient (unstored) ones. It has just accepted ours. So if our
-            # earlier consumers still seem to hold such messages, the broker has taken those back
-            # after the ack timeout. We had no notice of that, because the broker sends none to a
-            # cancelled consumer.
+            # earlier consumers still seem to hold stored messages, the broker must have taken those
+            # back after the ack timeout. The broker doesn't tell a cancelled consumer about that,
+            # so we record it now.
             for former in self._consumers:
                 if not all(each.transient for each in former.held.values()):
                     self._revoke(former)
@@ -482,10 +482,11 @@ class QueueSubscription:
             _log.info("the standby has taken over", queue=self.queue)
         placeholder = self._placeholder
         if placeholder and placeholder.connection.alive and consumer.switches is not None:
-            # `switches` counts how often the queue has changed consumers. If the queue already has
-            # another consumer, the broker deliberately reports one less, so that we notice that
-            # consumer. Here the other consumer is our own placeholder, which takes no messages. So
-            # add the 1 back.
+            # The broker reports in `switches` how often the queue has changed consumers, and we use
+            # that count to detect other consumers. If the queue already has a consumer, the broker
+            # deliberately reports one less, so that the next count will look too high and reveal
+            # it. But here that consumer is our own placeholder, which takes no messages. So add the
+            # 1 back.
             consumer.switches += bool(consumer.switches or self.counts.switches)
         self.counts.follow(consumer)
 

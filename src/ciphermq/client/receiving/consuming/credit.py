@@ -38,9 +38,9 @@ class CreditWindow:
         """Allow at most `prefetch` messages, and about `budget` bytes, to be unacked."""
         self._prefetch = prefetch
         self._step = prefetch
-        """The prefetch that this window began with. Credit is given in steps of about half the
-        prefetch. If the prefetch is raised later, the steps are still computed from this value, so
-        that the broker doesn't get credit less often.
+        """The initial prefetch. We allow the broker more messages (give it credit) in steps of
+        about half this value. If the prefetch is raised later, the steps keep their size, so that
+        the broker doesn't have to wait longer for new credit.
         """
         self._budget = budget
         self._average_size = 0.0

@@ -32,8 +32,9 @@ _NO_MESSAGES: Final = b"\0"
 """A bitmap without any message. An ack with this bitmap only restarts the ack timeout."""
 
 _REMEMBERED: Final = 1024
-"""A consumer remembers its acks for at least this many batches, to recognise a redelivery that has
-crossed its ack on the network. That is more batches than arrive while an ack is in flight.
+"""For how many batches, at least, a consumer remembers its acks. The broker may redeliver a message
+while our ack for it is still on its way, and we must recognise such a redelivery. Fewer batches
+than this arrive during that time.
 """
 
 
@@ -73,8 +74,9 @@ class ConsumerDeliveries:
         self.switches: int | None = None
         """How often the queue had changed consumers before this one started. See `Ok.switches`."""
         self.consumed_ms = 0
-        """The time at which the broker last started, if it had delivered messages from this queue
-        before that start. Otherwise 0.
+        """When the broker last started, if the queue was already being consumed before that start,
+        and otherwise 0. Messages from before this time may have gone to other consumers, even if
+        `switches` shows none.
         """
         self.started_ms = 0
         """When the consumer started, by the broker's clock, or 0 if an older broker has not
@@ -178,11 +180,11 @@ class ConsumerDeliveries:
     def next_linger(self) -> float:
         """Return how long the next ack may wait to be sent together with others.
 
-        It waits only if more acks are likely: other deliveries are unacked, or single acks have
-        been following each other closely.
+        The ack waits only if more acks are likely: other deliveries are unacked, or single acks
+        have been following each other closely.
 
-        So the last ack of a backlog or a fetch is sent at once, since the program may be about to
-        end.
+        In particular, the last ack of a backlog or of a `fetch` is normally sent at once. That
+        matters because the program may be about to end.
         """
         if len(self.held) > 1:
             return limits.ACK_LINGER
@@ -222,9 +224,8 @@ class ConsumerDeliveries:
         for tag in sorted(self.held):
             self.connection.ack(tag, _NO_MESSAGES)
             if self._ack_timeout_ms is not None and tag > self._settled_tag:
-                # A newer broker, which we recognise by its reporting the ack timeout, knows that
-                # the later deliveries only wait behind this one. So it needs no separate renewal
-                # for those.
+                # With a newer broker, renewing this delivery also renews all later ones, so we can
+                # stop here. We recognise a newer broker because it reports the ack timeout.
                 break
 
     def set_prefetch(self, prefetch: int) -> None:

@@ -1,8 +1,8 @@
 """What the broker says about a receiver's queue: whether it is empty, and whether others read it.
 
-Nothing here can be verified. A broker counts a *switch* each time that a queue delivers to another
-consumer than before. A receiver that is alone causes one switch on each connection, so further
-switches reveal other consumers.
+The client can't verify any of this. The broker counts a *switch* each time that a queue delivers to
+a different consumer than the last time. A receiver that is alone on its queue causes one switch on
+each connection, with its first delivery. So any further switches reveal other consumers.
 """
 
 from __future__ import annotations
@@ -52,8 +52,9 @@ class QueueEvidence:
         self.switches_before = 0
         """How often the queue had changed to a different consumer before `since_ms`."""
         self.consumed_ms = 0
-        """The time of the broker's last start, if the queue had been consumed before it, or else 0.
-        Messages that were published before this time may have gone to other consumers.
+        """When the broker last started, if the queue was already being consumed before that start,
+        and otherwise 0. Messages that were published before this time may have gone to other
+        consumers.
         """
         self.contested = False
         """Whether other consumers may have taken messages from the queue. The check for missing
@@ -105,9 +106,9 @@ class QueueEvidence:
             self.switches_before, self.untouched = switches or 0, not switches
             self.since_ms, self.consumed_ms = now_ms(), consumer.consumed_ms
         elif self._had_others or (switches or 0) > former:
-            # Other consumers have used the queue. `_had_others` remembers that we noticed such
-            # consumers earlier. The broker's count of consumer changes can't show that after a
-            # restart, because it begins at 0 again.
+            # Other consumers have used the queue. Either the broker's count of consumer changes is
+            # too high, or we have noticed them earlier (`_had_others`). We need that flag because
+            # the count begins at 0 again when the broker restarts.
             self.contested = True
 
     @property
@@ -153,9 +154,9 @@ class QueueEvidence:
         empty = row.get("messages_ready") == 0 == row.get("messages_unacked")
         if self.sees_others:
             switches = _number(row, "switches")
-            # Our own first delivery raises the broker's count of consumer changes by one, and
-            # `_most` allows for that. But if the queue is empty and we have had no delivery, none
-            # can be on its way to us, so that one change would be another consumer's.
+            # `_most` is the highest count of consumer changes that this receiver alone can explain,
+            # including one change for its own first delivery. But if we have had no delivery and
+            # the queue is empty, that change has not happened. So we then lower the limit by one.
             others = switches > self._most - (empty and not consumer.had_delivery)
             self._most = max(switches, self._most)
         else:

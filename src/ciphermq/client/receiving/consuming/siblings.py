@@ -120,7 +120,8 @@ class SiblingSubscription(QueueSubscription):
         self._redistribute()
         # Batches that this subscription has opened stay with it until it is closed. Some of them
         # arrived on the consumer of another subscription, and count towards that consumer's
-        # prefetch until then. So raise the other subscription's prefetch by as much.
+        # prefetch until then. So raise the other subscription's prefetch by the number of their
+        # messages.
         for other in self._siblings.reading:
             held = [each for consumer in other._consumers for each in consumer.held.values()]
             if other is not self and (lent := [each for each in held if each.reader is self]):

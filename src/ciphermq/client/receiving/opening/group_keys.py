@@ -76,9 +76,9 @@ class _Membership(NamedTuple):
 
     member: bool
     made_ms: int = 0
-    """When the group's record was made. A batch that is older than the record, and whose key the
-    record lacks, is refused. This is 0 if the record can't justify that, as when this client could
-    not get all of the record's keys.
+    """When the group's record was made. A batch from before this time is refused if the record
+    lacks its key. The value is 0 if the record gives no sure ground for such a refusal, for example
+    because this client could not get all of the record's keys.
     """
     answered: bool = True
     """False if the broker could not be asked for the record, or this machine's disk has failed. The
@@ -203,8 +203,9 @@ class GroupKeys:
             usable = [key for key in keys if fips.allows(key.suite)]
             keyring = await in_thread(_keyring, usable)
         except UnknownReceiver:
-            # The broker may have lost the record, and will then get it again from the group's
-            # owner. So if we know the group, we assume that we are still a member.
+            # The broker has no record of this group. It may have lost the record, and the group's
+            # owner will then register it again. So if we have seen this group before, we assume
+            # that we are still a member.
             return _Membership(await in_thread(identity.trust.known, group) is not None)
         except CipherMQError as error:
             if isinstance(error, ReceiverFault) and not isinstance(error, KeyMissing):

@@ -222,11 +222,11 @@ class Unsealer:
     ) -> OpenedBatch | Postponed:
         """Open the batch. If its key is missing, decide whether we or the sender are at fault.
 
-        Suppose that this machine has the key that it last registered with the broker, and has lost
-        no former key. Then it has every key that an honest sender could use, so the sender has
-        named a false key. Such a sender must not be able to stop this receiver, so the batch is
-        refused. For the same reason, the batch is requeued without an error while the broker can't
-        be asked for the registered key.
+        The sender is at fault if this machine has the key that it last registered with the broker,
+        and has lost no former key. The machine then has every key that an honest sender could use,
+        so the sender has named a false one. Such a batch is refused, because raising an error would
+        let any sender stop this receiver. For the same reason, if the broker can't be asked for the
+        registered key, the batch is requeued without an error.
         """
         try:
             return await self._open(delivery, queue, acceptance)
@@ -327,8 +327,9 @@ class Unsealer:
 def _receiver(opened: OpenedBatch, queue: str) -> str:
     """Return the receiver, this client or a group, for which this copy of the batch was meant.
 
-    A batch for a client and its group arrives in both their inbox queues, and the client opens each
-    copy with its own key. So the queue decides.
+    A batch that is addressed to both a client and its group arrives twice, once in the inbox queue
+    of each. The client decrypts both copies with its own key, so the key doesn't tell them apart.
+    We use the queue's name instead.
     """
     header, inbox = opened.header, queue.removeprefix(ids.DEAD_PREFIX)
     if inbox == opened.receiver or header.exchange or header.routing_key:
