@@ -7,8 +7,8 @@ succeeds at its first delivery gets no row.
 
 If the sender resends a message that was already rejected, that copy becomes a dead letter too,
 without a handler call. Such a copy is never just deleted, because the first dead letter may have
-been purged, or lost in a restore. Each dead letter also gets a row of its own, so that the service
-recognises the copy if an operator redrives it.
+been purged, or lost in a restore. Each dead letter also gets a row of its own. If an operator moves
+a dead letter back to its queue (a redrive), that row tells the service to handle it again.
 
 If the handler has a `backoff` function, the message's row also stores when the next attempt is due.
 Asking the broker to delay the message is not enough: that delay ends when the broker restarts, and
@@ -64,8 +64,11 @@ class _Row(NamedTuple):
     """
     rejected: int = 0
     last_copy: str = ""
-    """A sender may resend a message, and each copy arrives in its own batch. This is the batch id
-    of the copy that was last given to the handler, or of the first copy that was rejected.
+    """The batch id of the copy of this message that the handler last got, or that was rejected
+    first.
+
+    A sender may resend a message. Each copy arrives in its own batch, so the batch id tells the
+    copies apart.
     """
     at_ms: int = 0
     """When the last call began or ended. If the handler has a `backoff` and has failed, this is
@@ -161,26 +164,27 @@ class MessageHistory:
         """
         is_other = row.last_copy not in ("", self._copy)
         # A sender may resend a message, so several copies of it can arrive. If the last attempt
-        # failed with this very copy, the broker has already delayed the copy by the pause.
+        # failed with this very copy, we requeued it with the pause as its delay. So the broker has
+        # already made it wait, and we add no further wait.
         if not (is_other or row.unfinished):
             return 0
         pause = backoff(row.failures + row.unfinished)
-        # The message may have run out of attempts while its last call, made with another copy, is
-        # still running and may yet succeed. So before we reject the message, we wait for that
-        # call's timeout as well as for the pause.
+        # A message with no attempts left is rejected after this wait. But if its last attempt was
+        # made with another copy (`is_other`), that handler call may still be running, and may yet
+        # succeed. So in that case the whole wait also includes the call's timeout.
         longest = pause + (timeout if is_exhausted and is_other else 0)
         left = longest - (now_ms() - row.at_ms) / 1000
-        # If `left` is more than `longest`, the stored time lies in the future. Then a clock is
-        # wrong, and we don't wait.
+        # Postpone by at most one pause at a time: the next delivery checks again. If `left` is more
+        # than `longest`, the stored time lies in the future, so a clock is wrong and we don't wait.
         return min(left, pause) if 0 < left <= longest else 0
 
     def end(self, requested: Settlement) -> Operation[Settlement]:
         """Record a call that has ended without a commit, and return how to settle the message."""
         if (row := (yield from self._lock())) is None:
             # The sender has resent this message, and another copy of it has been rejected. So this
-            # copy should become a dead letter too. The exception is a requested release: it may be
-            # due to an outage, which must never cause a dead letter. A released copy is rejected at
-            # its next delivery instead.
+            # copy should become a dead letter too. But if `requested` is a release (a requeue), the
+            # cause may be an outage, and an outage must never cause a dead letter. So we allow the
+            # release, and reject the copy at its next delivery.
             is_released = requested.action is Disposition.RELEASE
             return requested if is_released else (yield from self._dead_letter(FURTHER_COPY))
         self.earlier_failures = row.failures
@@ -220,16 +224,18 @@ class MessageHistory:
             " FROM ciphermq_service_attempts WHERE message = $1::text",
             self._key,
         )
-        # The row is new. We delete old rows whenever the table grows, which keeps its size bounded.
+        # An empty `last_copy` means that the row is new. We delete old rows whenever the table
+        # grows, which keeps its size bounded.
         if not (row := _Row(*found)).last_copy:
             yield from prune()
         if was_dead_letter := (yield Sql(_EXISTS, self._dead_letter_key)):
             yield Sql(_DELETE, self._dead_letter_key)
         if not row.rejected:
             return row
-        # If this very copy of the message became a dead letter earlier, then an operator has
-        # redriven it (moved it back to its queue). Release 2.0.0b3 stored no separate row for a
-        # dead letter, so we also check `last_copy`, where that release noted the rejected copy.
+        # The message has been rejected before. If this very copy became a dead letter then, it is
+        # here again because an operator has redriven it (moved it back to its queue).
+        # `was_dead_letter` shows that. CipherMQ 2.0.0b3 noted the rejected copy only in
+        # `last_copy`, so we check that too.
         is_redriven = was_dead_letter or row.last_copy == self._copy
         return _Row() if is_redriven else None  # a redrive resets the counts
 

@@ -61,6 +61,9 @@ _present: ContextVar[EnclosingTransaction | None] = ContextVar("ciphermq_enclosi
 
 
 def present() -> EnclosingTransaction | None:
-    """Return the open transaction of the handler that has called or started this code, or None."""
+    """Return the open transaction of the handler that the current code runs in, or None.
+
+    Code in a task that the handler has started gets the handler's transaction too.
+    """
     found = _present.get()
     return found if found is not None and found.is_open else None

@@ -24,8 +24,8 @@ def takes(function: Function, count: int) -> bool:
     for depth, layer in enumerate(_layers(function)):
         signature = _signature(layer)
         is_open = _is_open(signature)
-        # A wrapper with `*args` may add arguments of its own, so the wrapped function need not be
-        # fully bound.
+        # A wrapper with `*args` may add arguments of its own. So the function inside it may require
+        # more than `count` arguments, which `bind_partial` allows.
         bind = signature.bind_partial if depth else signature.bind
         try:
             bind(*[None] * count)

@@ -112,7 +112,8 @@ async def check_bindings(client: Client, handlers: Sequence[HandlerDefinition]) 
     ]
     for exchange, queue, key in found:
         # If a queue has no handler in this service but has consumers, another program with the same
-        # identity reads it. We don't warn of that queue's bindings.
+        # identity reads it. Its bindings are that program's business, so we don't report them as
+        # unwanted.
         is_ours = queue in consumers and (queue in wanted or not consumers[queue])
         if is_ours and wanted.get(queue) != (exchange, key):
             _log.warning(_UNWANTED, command=_command("unbind", exchange, queue, key))

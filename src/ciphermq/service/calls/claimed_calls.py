@@ -256,7 +256,8 @@ class ClaimedCaller(HandlerCaller):
                 # handler returns a coroutine.
                 if message.is_async:
                     # The warning about a timeout logs the stack of `call.thread`. An async handler
-                    # runs in the event loop, so this thread's stack would mislead.
+                    # runs in the event loop and not in this thread, so we clear `call.thread` to
+                    # avoid logging a misleading stack.
                     call.thread = None
                     self._loop.run(self._await_function(call, payload, message))
                 else:

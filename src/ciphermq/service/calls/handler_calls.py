@@ -54,9 +54,10 @@ from ciphermq.service.typed.decoding import describe_invalid
 from ciphermq.service.unawaited import requiring_await
 
 _REDELIVERY_TIME: Final = 2.0
-"""Seconds for which a handler still counts as paused after its pause for a database outage has
-ended. This is the time allowed for the broker to redeliver the message whose call met the outage.
-That redelivery may never come, because another replica may have taken the message.
+"""Seconds that the broker gets to redeliver a message after a pause for a database outage.
+
+The handler still counts as paused during this time. The time is limited because the redelivery may
+never come: another replica may have taken the message.
 """
 
 _NO_SPAN: Final = nullcontext()
@@ -264,8 +265,9 @@ class HandlerCaller(Settler):
         counted. A message that has no attempt left is therefore rejected only at its next delivery.
         """
         message = call.message
-        # If the transaction has committed, the handler has succeeded, and only sending its reply is
-        # late. That is not a failed attempt.
+        # Count a failed attempt only if the transaction has not committed. If it has, the handler
+        # has succeeded, and the timeout has struck afterwards, for example while a reply was being
+        # sent.
         if not message.settling.committed & message.bits:
             self._on_error(TimeoutError(f"handler `{self._handler.name}` has timed out"), message)
             self._metrics.count("failed_attempts", self._handler.queue)
@@ -288,8 +290,9 @@ class HandlerCaller(Settler):
     def longest_pause(self) -> float:
         """Return the longest time, in seconds, for which the handler may pause after an outage.
 
-        If the outage is the database's, we use the longest wait between reconnects to the broker,
-        so that work resumes soon after the database is back. Other pauses get no limit here.
+        After an outage of the database, work should resume soon once the database is back. So that
+        pause gets the same cap as the wait between reconnects to the broker. Pauses for other
+        causes get no limit here.
         """
         return limits.RECONNECT_BACKOFF_MAX if self._database_failed else math.inf
 
@@ -369,9 +372,9 @@ class HandlerCaller(Settler):
         database = self._database
         with self._pausing_in_outages():
             # We get here for a redelivery, or for a message that its sender has resent. After a
-            # broker has lost its data, senders resend a whole backlog. To avoid a write for each of
-            # those messages, we record a resent message's attempt only if earlier attempts are on
-            # record.
+            # broker has lost its data, senders resend a whole backlog. We want to avoid a database
+            # write for each of those messages. So unless the broker has redelivered the message, we
+            # record this attempt only if earlier attempts are on record.
             if not (
                 message.redelivered or database.update_history(self._history(message).exists())
             ):

@@ -1,8 +1,9 @@
 """The message that a service's handler gets. It defers the handler's settlements and replies.
 
 A nack, release or reject waits until the transaction is rolled back and the service has updated its
-own count of attempts. The broker must not count these attempts. If the broker itself turned the
-message into a dead letter, the sender would get no receipt, and would resend the message forever.
+own count of attempts. The broker must not count these attempts too, because after too many it would
+turn the message into a dead letter by itself. The sender would then get no receipt, and would
+resend the message forever.
 
 A reply waits for the commit, or for the handler's own rejection to be stored. Otherwise the reply
 could report an effect that is then rolled back.

@@ -3,15 +3,15 @@
 In such a transaction, `session.commit()` only releases a savepoint, and the service makes the real
 commit later. So the `after_commit` listeners are deferred until the real commit. The
 `after_transaction_end` listeners of a commit are deferred too, because an application may use them
-to discard the work that it has queued for `after_commit`. `session_notes` protects that work from
-the other listeners.
+to discard the work that it has queued for `after_commit`. Other listeners may discard that work
+too, so the module `session_notes` keeps a copy of it.
 
 Applications often pair two listeners: `before_commit` stores a list of the changed objects (a
 "note") in the session, and `after_commit` acts on that list. If the session commits again without
-new changes, `before_commit` would replace the list with an empty one. So such a commit skips the
-`before_commit` listeners that store a list. If CipherMQ makes that commit, it skips all other
-`before_commit` listeners too. If the application makes it, the others still run, because they may
-have work to do that we can't see.
+new changes, `before_commit` would replace the list with an empty one before the deferred
+`after_commit` has seen it. So when the application makes such a commit, we skip the `before_commit`
+listeners that store a list. Its other listeners still run, because they may have work to do that we
+can't see. When CipherMQ itself makes such a commit, we skip all `before_commit` listeners.
 """
 
 from __future__ import annotations
@@ -96,8 +96,10 @@ class CommitListeners:
             session.dispatch.after_soft_rollback(session, ended[-1])
 
     def begin_savepoint(self) -> Any:
-        """Begin and return a savepoint that stands in for a transaction. When it is released, the
-        work queued for `after_commit` is copied, just as at a `commit()`.
+        """Begin and return a savepoint that the application will treat as a transaction.
+
+        Releasing the savepoint counts as a `commit()`, so at that point we copy the work that is
+        queued for `after_commit`.
         """
         self._notes.notice_losses()
         savepoint = self._session.begin_nested()
@@ -165,11 +167,11 @@ class CommitListeners:
                 self.save_notes(savepoint.parent)
                 self._check_end_of_savepoint()
             elif self._note_takers or not _has_app_listener(self._end_listeners()):
-                # The application has released a savepoint of its own. SQLAlchemy calls
-                # `after_commit` for that too, so we copy the work that is queued for
-                # `after_commit`, as we do at a commit. The condition above excludes an application
-                # whose `after_transaction_end` listener may move that work to the parent
-                # transaction. There, restoring our copy would make the work run twice.
+                # The application has released a savepoint of its own. SQLAlchemy treats that as a
+                # commit, so we copy the work that is queued for `after_commit`. We skip the copy
+                # (see the `elif`) if the application's `after_transaction_end` listener may hand
+                # that work on to the parent transaction, because restoring our copy would then make
+                # the work run twice.
                 self.save_notes(savepoint.parent)
         elif not self.is_over and self.has_after_commit():
             self.save_notes(None)
@@ -184,9 +186,9 @@ class CommitListeners:
         for `after_commit`.
 
         The end of a savepoint triggers the application's `after_transaction_end` listener, which
-        may discard that work. We can restore the work only if it is kept in the session. Nor can we
-        defer the listener until the real commit, because the listener may track savepoints in a
-        stack.
+        may discard that work. We can't defer that listener until the real commit, because it may
+        track the open savepoints in a stack. We can restore the work if it is kept in the session,
+        so we warn only if it may be kept elsewhere.
         """
         is_protected = not self._notes.commits or self._notes.keeps_work_in_session()
         if not is_protected and _has_app_listener(self._end_listeners()):
@@ -288,7 +290,8 @@ class CommitListeners:
             self._has_written = True
 
     def _rolled_back(self, session: Any) -> None:
-        # The commit has failed, so the `before_commit` listeners must run again at the next one.
+        # If `_is_flush_noted` is still set, a commit has failed after its `before_commit` listeners
+        # ran. Set `_has_written`, so that the listeners run again at the next commit.
         if self._is_flush_noted:
             self._is_flush_noted = False
             self._has_written = True

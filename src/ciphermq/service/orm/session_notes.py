@@ -2,13 +2,15 @@
 
 An application keeps such work in `session.info` or in attributes of the session. We call these
 values notes. The application typically discards its notes when a transaction begins or is rolled
-back. Without a service, `after_commit` has done the work of each commit by then. In a service,
-`commit()` only releases a savepoint, and `after_commit` waits for the real commit. So the notes are
-copied at each `commit()`. If some are gone later, `after_commit` gets a call of its own for that
-commit, with the lost notes back in place.
+back. Without a service that is harmless, because `after_commit` runs during each `commit()`.
+
+In a service, `commit()` only releases a savepoint, and `after_commit` waits for the real commit. By
+then the notes may have been discarded. So we copy the notes at each `commit()`. If some of a
+commit's notes are gone later, we put them back, and run `after_commit` separately for that commit.
 
 A handler may commit thousands of times while its notes grow, and each commit copies and compares
-all of them. So the usual case, in which nothing was dropped, runs no Python code for each item.
+all of them. To keep that fast, we avoid a Python loop over the items in the usual case, in which
+nothing was discarded.
 """
 
 from __future__ import annotations
@@ -35,33 +37,42 @@ contain itself.
 """
 
 _classes_with_work: WeakSet[type] = WeakSet()
-"""The session classes whose sessions have held queued work at a commit, in `info` or in an
-attribute. Each `sessionmaker` has its own class.
+"""The session classes for which we have seen the application queue its `after_commit` work in the
+session itself, in `info` or in an attribute. Each `sessionmaker` has its own class.
 """
 
 
 @dataclass
 class SavedCommit:
-    """A copy of what the application had stored in a session (its "notes") at one `commit()`."""
+    """A copy of what the application had stored in a session (its "notes") at one `commit()`.
+
+    Inside a service's transaction, `session.commit()` only releases a savepoint. The copy is kept
+    for the `after_commit` listeners, which run later, after the database's real commit.
+    """
 
     notes: _Notes
     scope: Any
-    """The innermost SQLAlchemy transaction that encloses this commit, so that its rollback would
-    undo the commit. This is None if only the service's database transaction encloses the commit.
+    """The innermost SQLAlchemy transaction around the saved `commit()` call, or None if there is
+    only the service's database transaction. Rolling `scope` back would undo that call.
     """
     lost: _Notes = field(default_factory=dict)
-    """The parts of `notes` that the application removed from the session before the next commit,
-    and that `after_commit` must still see.
+    """The parts of `notes` that the application has since removed from the session. They are put
+    back while the `after_commit` listeners run for this `commit()` call.
     """
     ended: list[Any] = field(default_factory=list)
-    """The SQLAlchemy transactions that this commit has ended. Calling the `after_transaction_end`
-    listeners for them is deferred until the database really commits.
+    """The SQLAlchemy transactions whose `after_transaction_end` listeners have yet to run.
+
+    The application's `session.commit()` has ended these transactions. But inside a service's
+    transaction that call only releases a savepoint, so the listeners wait for the database's real
+    commit or rollback.
     """
 
 
 class SessionNotes:
-    """Keeps a copy of a session's queued work for each `commit()` whose `after_commit` listeners
-    have not run yet.
+    """Keeps copies of the work that an application has queued in a session for `after_commit`.
+
+    A copy is made at each `commit()`, so that discarded work can be restored when the deferred
+    `after_commit` listeners run.
     """
 
     def __init__(self, session: Any) -> None:
@@ -184,8 +195,9 @@ def _is_in(inner: Any, outer: Any) -> bool:
 
 
 def _adds_work(later: SavedCommit, earlier: SavedCommit) -> bool:
-    """Return whether the commit `later` has queued work that the `after_commit` call for `earlier`
-    would not see.
+    """Return whether the commit `later` needs its own run of the `after_commit` listeners.
+
+    It does if it has queued work that the listeners would not see when they run for `earlier`.
     """
     return any(
         _has_work(value if place in earlier.lost else _without(value, earlier.notes.get(place)))

@@ -67,9 +67,10 @@ class BorrowedSession(BorrowedConnection):
         with self._as_global():
             try:
                 yield self._db
-                # The `after_commit` listeners run only after the real commit, so this commit must
-                # not expire the objects. Without a service, those listeners see loaded objects too,
-                # because SQLAlchemy calls them before it expires anything.
+                # SQLAlchemy normally calls the `after_commit` listeners before it expires the
+                # session's objects, so the listeners see loaded objects. Here the listeners are
+                # deferred until the database's real commit. So the `commit()` below, which only
+                # releases a savepoint, must not expire the objects.
                 session.expire_on_commit = False
                 with self._listeners.own_commit():
                     session.commit()

@@ -31,9 +31,10 @@ class DjangoSource:
     alias: str
     vendor: str
     file: object
-    """Django's database setting ``NAME`` if the database is SQLite, and otherwise None. Django's
-    test runner changes that setting. This field makes the sources from before and after the change
-    compare as unequal.
+    """Django's database setting ``NAME`` if the database is SQLite, and otherwise None.
+
+    Django's test runner changes that setting to switch to the test database. Because of this field,
+    a `DjangoSource` from before the switch doesn't equal one from after it.
     """
     given: object = field(compare=False)
     is_async = False

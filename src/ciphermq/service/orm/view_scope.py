@@ -35,9 +35,9 @@ async def as_in_async_view(source: object) -> AsyncIterator[None]:
         try:
             yield
         finally:
-            # We don't remove a blocking session, because it may belong to the event loop's thread,
-            # and so be in use by other tasks. Flask removes its own session when the application
-            # context ends.
+            # Remove the session only if it is async. A blocking session may belong to the event
+            # loop's whole thread, and so be in use by other tasks. Flask removes its own session
+            # when the application context ends.
             if source.is_async:
                 await _remove_async(source.scoped)
 

@@ -44,14 +44,16 @@ class ServiceInbox(PostgresInbox):
     async def prune_in_steps(self, remember: float) -> AsyncIterator[int]:
         """See `ServiceDatabase.prune_inbox`. This takes no further connection."""
         remember_ms = int(remember * 1000)
-        # A prune stores a cut-off time, and deletes the older rows only once every open snapshot
-        # can see that cut-off. A long-running transaction can therefore block deletion up to a new
-        # cut-off. So before we store a new one, we delete up to the previous prune's cut-off.
+        # A prune first stores a cut-off time. It deletes the older rows only once every open
+        # transaction can see that cut-off, so a long-running transaction can block the deletion.
+        # The previous prune may have left rows behind for that reason. We delete those first,
+        # because storing a new cut-off could block their deletion again.
         async for count in self._deleting(remember_ms):
             yield count
         await self._own.run_async(tables.forget_before(self._now_ms(), remember_ms))
-        # The caller pauses after each step. This empty step gives running statements time to end,
-        # because their snapshots can't see the new cut-off.
+        # Statements that are running now can't see the new cut-off, and so would block the deletion
+        # below. The caller pauses after each `yield`, so yield once without deleting anything, to
+        # give those statements time to end.
         yield 0
         async for count in self._deleting(remember_ms):
             yield count

@@ -237,10 +237,10 @@ class OwnPool:
 
     def _note_error(self, session: _Session, error: Exception) -> None:
         """Close this connection and all idle ones, if `error` would occur on each of them too."""
-        # Two kinds of error concern the idle connections too. A read-only error means that there
-        # has been a failover, so they lead to the former primary as well. After a permanent Inbox
-        # error, the service retries once to see whether a new connection fails too, so that retry
-        # must not get an old connection.
+        # We close the idle connections after two kinds of error. First, a read-only error suggests
+        # a failover, and the idle connections then lead to the former primary too. Second, after a
+        # permanent Inbox error the service retries once, to see whether a new connection also
+        # fails. That retry must not get an old connection.
         is_final = isinstance(error, InboxError) and not error.temporary
         if is_final or failures.is_read_only(error):
             session.interrupt()

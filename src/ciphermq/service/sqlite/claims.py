@@ -69,8 +69,9 @@ class SqliteClaims(ClaimStore):
     def record(self, claim: Claim, message: Message) -> bool:
         work = [(message.origin, message.bits)]
         with self._queued_transaction() as store:
-            # During the call, a different message with the same id may have been recorded as done.
-            # That conflict must not keep us from deleting the claim.
+            # While the handler was running, a different message with the same id may have been
+            # recorded as done. `mark_all` then raises `DuplicateConflict`. We ignore that error,
+            # because our claim must be deleted all the same.
             with suppress(DuplicateConflict):
                 _inbox_tables(store).mark_all(work)
             sqlite_streams.add(store, sightings_of(work))

@@ -84,7 +84,7 @@ class HandlerQueue:
         try:
             head = None
             # Keep waiting only as long as the queue moves. If the same handler is still first after
-            # `_LONGEST_WAIT`, we go on without our turn.
+            # `_LONGEST_WAIT`, we stop waiting here, although it is not our turn.
             while not ticket.is_set() and self._tickets[0] is not head:
                 head = self._tickets[0]
                 ticket.wait(_LONGEST_WAIT)

@@ -50,9 +50,10 @@ class Comparison:
         self._write = write
         self._in_pydantic = self._has_set = False
         self._doubt: Misfit | None = None
-        """A difference inside a pydantic object that the class's own serialisers or settings may
-        explain. It is reported only if pydantic's JSON for the sent and the received object differs
-        too.
+        """A difference that was found inside a pydantic object, but may be harmless.
+
+        The class's own serialisers or settings may have caused it. So it is reported only if
+        pydantic also writes different JSON for the sent and the received object.
         """
 
     def of(self, sent: Any, got: Any, shape: TypeShape) -> Misfit | None:

@@ -22,7 +22,8 @@ def split(data: bytes) -> Parts:
     except msgspec.ValidationError:
         return None
     except msgspec.DecodeError:
-        # msgspec doesn't parse NaN or Infinity, but a pydantic model can be set to write them.
+        # msgspec doesn't parse NaN or Infinity, but a pydantic model can be set to write them. If
+        # they may be the cause of the error, fall back to the standard library's parser.
         if b"NaN" not in data and b"Infinity" not in data:
             raise
         found, text = json.loads(data), lambda part: json.dumps(part).encode()

@@ -108,7 +108,8 @@ def _check_read_back(value: Any, loose: list[LooseField], data: bytes | None = N
         with suppress(TypeError):  # a type argument may be unhashable
             shape = class_shape(value.__orig_class__)
     # A value without fields, such as a time or an enum, is checked only if it is the whole payload.
-    # Inside a dict, such a value simply arrives in its JSON form.
+    # Inside a plain dict or list it has no annotation, so we accept that it arrives in its JSON
+    # form, for example as a string.
     is_named = shape.kind is Kind.RECORD or (data is not None and shape.kind is Kind.VALUE)
     if not is_named or (read := _reader(shape)) is None:
         for part in parts_of(value):
@@ -148,9 +149,10 @@ def _reader(shape: TypeShape) -> Callable[[Any, bytes | None, list[LooseField]],
         try:
             return read_whole(data or write_part(value))
         except Misfit as misfit:
-            # The JSON doesn't fit the class. To find the field at fault, we read the value again
-            # field by field. We don't do that for a pydantic class: pydantic writes according to
-            # the annotations, so its JSON may already have lost data, and the error stands.
+            # The JSON doesn't fit the class. To find the field at fault, the code below reads the
+            # value again field by field. For a pydantic class we raise the error instead, because
+            # pydantic writes according to the annotations, and so may already have left data out of
+            # the JSON.
             is_whole = shape.kind is Kind.RECORD and not shape.is_pydantic_class
             if isinstance(misfit, Ambiguous) or not is_whole:
                 raise

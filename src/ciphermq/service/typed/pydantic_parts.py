@@ -132,7 +132,8 @@ def _needs_object(schema: Any) -> bool:
     fields = [] if schema["type"] == "dataclass" else schema.get("fields", [])
     inner = [schema[key] for key in ("schema", "items_schema") if key in schema]
     inner += fields.values() if isinstance(fields, dict) else fields
-    # Allow an `Iterable` in a model's field. pydantic can read it, and merely validates it lazily.
+    # Skip "generator" schemas, which stand for an `Iterable` in a model's field. pydantic can read
+    # such a field from JSON, and merely validates it lazily.
     return any(_needs_object(each) for each in inner if each["type"] != "generator")
 
 

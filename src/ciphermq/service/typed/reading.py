@@ -78,8 +78,8 @@ class _Readers:
     def of(self, shape: TypeShape, *, is_lax: bool = False) -> _Read:
         """Return the reader for `shape`. With `is_lax`, the reader accepts `"1"` for 1."""
         if shape.kind is Kind.RECORD and issubclass(shape.cls, msgspec.Struct):
-            # Lax reading keeps us compatible with earlier releases. A `msgspec.Struct` doesn't need
-            # it, because every release has read such a class strictly.
+            # `is_lax` exists because earlier releases of CipherMQ accepted such conversions for
+            # some types. They never did for a `msgspec.Struct`, so we always read that strictly.
             is_lax = False
         elif shape.kind is Kind.RECORD and dataclasses.is_dataclass(shape.cls):
             is_lax = is_lax or reads_laxly(shape)

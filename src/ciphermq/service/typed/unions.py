@@ -3,9 +3,9 @@
 A tag is a `Literal` field, or the tag of a msgspec struct, that has a different value in each
 class. If the JSON has a tag, the tag decides. Otherwise exactly one class must fit the JSON.
 
-A class doesn't fit if it would drop fields that another class accepts. A member such as `dict`,
-which contains no class with fields, is chosen if no class fits. If that member is listed first, it
-is also chosen if every class would drop fields.
+A class doesn't fit if it would drop fields that another class accepts. A union may also have a
+member such as `dict`, which contains no class with fields. Such a member is chosen if no class can
+read the JSON. If it is listed first, it is also chosen when every class would drop some fields.
 
 If several classes fit equally well, we check for each whether the JSON has all the fields that
 `send` would have written for that class. If the first class passes this check and no other does,
@@ -218,9 +218,10 @@ def _best(values: dict[TypeShape, Any], data: bytes, is_field: bool) -> list[Typ
     if len(values) == 1:
         return list(values)
     if dropped := {each: set(_dropped(each, data)) for each in values if each.has_record}:
-        # Suppose that the first member is a type such as `dict`, which contains no class with
-        # fields. That member wins if every class would drop some of the JSON's fields. If the union
-        # is the type of a class's field, that member always wins, as in pydantic.
+        # The first member that fits may be a type such as `dict`, which contains no class with
+        # fields. It wins over the classes in two cases: if every class would drop some of the
+        # JSON's fields, or if the union is the type of a field (`is_field`), where pydantic chooses
+        # that way too.
         if (first := next(iter(values))) not in dropped and (is_field or all(dropped.values())):
             return [first]
         return [it for it in dropped if not any(other < dropped[it] for other in dropped.values())]

@@ -141,7 +141,8 @@ def _merge(value: Any, data: bytes, complete: bytes, *, ignores_extra: bool) -> 
     cls = type(value)
     if records.is_root_model(cls):
         return _merge(value.root, data, complete, ignores_extra=ignores_extra)
-    # A plain dataclass inherits the settings of the model around it.
+    # Use the class's own pydantic setting for extra fields, if it has settings. A plain dataclass
+    # without any inherits them from the model around it, so it keeps the caller's `ignores_extra`.
     if (config := records.pydantic_config(cls)) or records.is_pydantic(cls):
         ignores_extra = config.get("extra") in (None, "ignore")
     ours, theirs = documents.split(data), documents.split(complete)
