@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import errno
 from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Callable, Iterator
@@ -272,13 +273,31 @@ def logging_after_commit(work: TransactionWork, message: Message) -> Iterator[No
     """
     try:
         yield
-    except Exception as error:
-        if not work.has_committed:
+    except BaseException as error:
+        if not is_failed_hook(work, error):
             raise
         log_failed_hook(message, error)
 
 
-def log_failed_hook(message: Message, error: Exception) -> None:
+def is_failed_hook(work: TransactionWork, error: BaseException) -> bool:
+    """Return whether `error` has followed the commit of `work`, and should only be logged.
+
+    A commit hook raises `CancelledError` if it waits for a task that was cancelled. That is a
+    failure like any other. But if the call's own task is being cancelled, by a timeout or because
+    the service is ending, the `CancelledError` must get through.
+    """
+    if not work.has_committed:
+        return False
+    if not isinstance(error, asyncio.CancelledError):
+        return isinstance(error, Exception)
+    try:
+        task = asyncio.current_task()
+    except RuntimeError:  # a plain handler's thread has no event loop
+        return True
+    return task is None or not task.cancelling()
+
+
+def log_failed_hook(message: Message, error: BaseException) -> None:
     """Log an error that has followed the commit of the message's transaction."""
     _log.error(
         "a message is done, but a hook that follows its commit has failed",

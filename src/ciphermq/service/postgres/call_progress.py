@@ -10,7 +10,7 @@ from ciphermq.client.receiving.calls.call import HandlerCall
 from ciphermq.client.receiving.inbox_base import TransactionWork
 from ciphermq.errors import InboxError, UsageError
 from ciphermq.service.call_slots import NoConnection
-from ciphermq.service.database import log_failed_hook
+from ciphermq.service.database import is_failed_hook, log_failed_hook
 
 SERVICE_CONNECTION_WAIT: Final = 150.0  # limit
 """How long a handler call may wait for a database connection, whether from a pool or by a new
@@ -46,14 +46,13 @@ class CallProgress:
         self._call.restart_timeout()
 
     def __exit__(self, _kind: object, error: BaseException | None, _trace: object) -> bool:
-        if not isinstance(error, Exception):
-            return False
-        if not self._is_connected:
+        if error is not None and is_failed_hook(self._work, error):
+            log_failed_hook(self._call.messages[0], error)
+            return True
+        if isinstance(error, Exception) and not self._is_connected:
             # A `UsageError` would recur at every attempt to connect. So we turn it into an
             # `InboxError`, which ends the service.
             if isinstance(error, UsageError):
                 raise InboxError(str(error)) from error
             raise NoConnection(error) from error
-        if self._work.has_committed:
-            log_failed_hook(self._call.messages[0], error)
-        return self._work.has_committed
+        return False
