@@ -36,7 +36,7 @@ def bill(order: dict, db):
 
 RICH = """
 import rich.console, rich.logging
-console = rich.console.Console(width=500)
+console = rich.console.Console(width=500, color_system=None)
 logging.basicConfig(handlers=[rich.logging.RichHandler(console=console)])
 """
 DICT_CONFIG = """logging.config.dictConfig({

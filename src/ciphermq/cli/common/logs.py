@@ -17,11 +17,11 @@ def logging_to_stderr() -> Iterator[None]:
     """Print CipherMQ's log during the block, unless one of the application's handlers prints it."""
     logger, handler = logging.getLogger(ROOT), _console()
 
-    def is_not_printed(_: logging.LogRecord) -> bool:
+    def is_not_printed(record: logging.LogRecord) -> bool:
         # This is checked for each record, because an application may set up its logging at any
         # time.
         others = {*logger.handlers, *(logging.root.handlers if logger.propagate else ())}
-        streams = [_stream_of(each) for each in others - {handler}]
+        streams = [_stream_of(each, record) for each in others - {handler}]
         return sys.stderr not in streams and sys.stdout not in streams
 
     _enable_loggers()
@@ -71,10 +71,17 @@ def log_service_failure(error: Exception) -> None:
         logger.removeHandler(handler)
 
 
-def _stream_of(handler: logging.Handler) -> object:
-    """Return the stream to which a standard handler or a `RichHandler` writes, or else None."""
+def _stream_of(handler: logging.Handler, record: logging.LogRecord) -> object:
+    """Return a standard handler's stream, or the stream to which a `RichHandler` will write
+    `record`. Return None for any other handler, and for a `RichHandler` that may drop the record.
+    """
+    if (stream := getattr(handler, "stream", None)) is not None:
+        return stream
     console = getattr(handler, "console", None)
-    return getattr(handler, "stream", None) or getattr(console, "file", None)
+    # We don't call the handler's filters, because a filter may have state, such as a rate limit.
+    if record.levelno < handler.level or handler.filters or getattr(console, "quiet", False):
+        return None
+    return getattr(console, "file", None)
 
 
 def _enable_loggers() -> None:
