@@ -8,7 +8,7 @@ import typing
 from collections.abc import Callable, Hashable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
-from types import CoroutineType, UnionType
+from types import CoroutineType, NoneType, UnionType
 from typing import Any, Final
 
 from ciphermq._common import arguments, limits
@@ -193,17 +193,29 @@ def _check_message_parameter(function: Callable[..., Any]) -> None:
     second = parameters[1]
     try:
         annotation = evaluate(second.annotation, signatures.global_names(function))
-        expected = typing.get_origin(annotation) or annotation
-        if expected in (Any, UnionType, typing.Annotated) or issubclass(Message, expected):
+        classes = _classes_in(annotation)
+        if any(each is Any or issubclass(Message, each) for each in classes):
             return
     # The annotation is no class, or is imported under `TYPE_CHECKING` alone.
     except (NameError, AttributeError, SyntaxError, TypeError):
         return
+    expected = " or ".join(each.__name__ for each in classes if each is not NoneType) or "None"
     raise UsageError(
         f"its second parameter gets the `ciphermq.Message`, but `{second.name}` is annotated as "
-        f"{expected.__name__}. To pass several values, send one dataclass or dict. To write, use "
+        f"{expected}. To pass several values, send one dataclass or dict. To write, use "
         "`service.transaction()` or your ORM"
     )
+
+
+def _classes_in(annotation: Any) -> list[Any]:
+    """Return the classes that an annotation allows, such as each member of a union."""
+    origin = typing.get_origin(annotation)
+    members = typing.get_args(annotation)
+    if origin is typing.Annotated:
+        return _classes_in(members[0])
+    if origin in (typing.Union, UnionType):
+        return [each for member in members for each in _classes_in(member)]
+    return [origin or annotation]
 
 
 def _parameter_names(function: Callable[..., Any]) -> list[str]:
