@@ -25,7 +25,8 @@ _STORAGE: Final = frozenset(
     }
 )
 """The queue arguments that only affect how RabbitMQ stores a queue. They are ignored without a
-warning, because a program can't tell the difference.
+warning, because a program can't tell the difference. The exception is the queue type ``stream``,
+which behaves differently, and so is ignored with a warning.
 """
 
 _log = get_logger("client.kombu")

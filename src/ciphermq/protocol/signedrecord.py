@@ -26,9 +26,7 @@ from ciphermq.protocol.envelope import MAX_TIME_MS, Buffer, decode_chain, encode
 from ciphermq.protocol.suites import Suite
 
 MAX_VERSION: Final = (1 << 63) - 1
-"""The highest version that a record may have, because the catalogs store it as a signed 64-bit
-integer.
-"""
+"""The highest version that a record may have. It is the largest signed 64-bit integer."""
 
 _HEAD: Final = struct.Struct(">4sIHH")
 _SUITES: Final = {int(suite): suite for suite in Suite}

@@ -194,8 +194,10 @@ class PostgresDatabase(ServiceDatabase):
                 self._opened_outbox.close()
 
     def read(self, operation: Operation[T]) -> T:
-        # Don't borrow from an asynchronous pool here, because the caller may be blocking the event
-        # loop that the pool needs.
+        # Our own connection needs the application's role and search path to find the right tables.
+        # If we haven't copied those yet, borrow a connection from the application's pool to do so.
+        # Don't borrow from an asynchronous pool, because the caller may be blocking the event loop
+        # that the pool needs.
         if not (self._is_adopted or getattr(self._pool, "is_async", False)):
             with suppress(CipherMQError):  # the pool may be closed
                 self._adopt(self._borrowed_session())
@@ -452,9 +454,11 @@ class PostgresDatabase(ServiceDatabase):
         passed to `send`. `session` describes that `db`.
 
         We would rather copy them from a connection of the application's pool. But in a process that
-        only sends, the pool may have no second connection to spare. `db` might come from somewhere
-        other than that pool, so we copy its settings only if its search path already has an Outbox.
-        A new Outbox in a schema that only `db` uses might have no relay to read it.
+        only sends, the pool may have no second connection to spare.
+
+        `db` might come from somewhere other than that pool, and have a different search path. If we
+        created an Outbox in a schema that only `db` uses, there might be no relay to read it. So we
+        copy the settings of `db` only if its search path already has an Outbox.
         """
         if session.has_outbox:
             self._adopt(session)

@@ -713,8 +713,9 @@ async def seal_rows(
 
     `stream` is the route's sequence numbering, or None if the rows need neither their own ids nor
     numbers. `token` is the random part of the name of the queue for receipts. `keys` are the public
-    keys to encrypt to, by default those of all the route's receivers. If the first row's headers
-    leave no space to list the rows, the returned batch contains only that row.
+    keys to encrypt to, by default those of all the route's receivers. If the rows are stored
+    encrypted, and the first message's headers leave no space to list the rows, the returned batch
+    contains only the first row.
     """
     keys, rows = keys or await sealer.keys(route.to), waiting.rows
     if stream is None:
