@@ -97,7 +97,11 @@ class DrainHelpers:
     The argument is the name of the queue to declare there.
     """
     holder: Callable[[], Awaitable[AmqpClient]]
-    """Open one more connection to the target, to make room in a full queue (see `capacity.py`)."""
+    """Open one more connection to the target.
+
+    It is used to make room in a full queue (see `capacity.py`), or to go on publishing after the
+    target has closed our channel because a message was too large.
+    """
     cut: Callable[[AmqpClient], Awaitable[None]]
     """Make the target broker close a connection, so that it discards publishes it hasn't read."""
     release: Callable[[str, AmqpClient], Awaitable[None]]
