@@ -50,8 +50,8 @@ def topics_overlap(first: str, second: str) -> bool:
     ours = first.split(".") if first else []
     theirs = second.split(".") if second else []
     reached = {(0, 0)}
-    """The pairs of positions (i, j) up to which the two patterns can match the same words: the
-    first i parts of `first`, and the first j parts of `second`.
+    """The pairs of positions at which matching may continue. (i, j) means that both patterns can
+    match the same beginning of a routing key, and then continue with `ours[i:]` and `theirs[j:]`.
     """
     for i, our in enumerate([*ours, None]):
         for j, their in enumerate([*theirs, None]):

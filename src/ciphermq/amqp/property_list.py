@@ -48,9 +48,10 @@ _REPORTED: Final = re.compile(
 )
 """The headers that RabbitMQ sets itself, such as ``x-death``.
 
-The consumer gets the values that RabbitMQ has set. An application may republish a message that has
-these headers. The headers are then sent unencrypted too, because RabbitMQ needs them to detect
-cycles.
+An application may republish a message that has these headers. They are then sent unencrypted as
+well as encrypted, because RabbitMQ needs them to detect cycles. The consumer gets the unencrypted
+values, which RabbitMQ may have updated. The exception is ``x-stream-filter-value``, for which the
+consumer gets the encrypted value.
 """
 _INTERCEPTOR_HEADERS: Final = frozenset({b"timestamp_in_ms", b"x-routed-by"})
 """Headers that RabbitMQ can be configured to add to each message (by "message interceptors")."""
@@ -261,7 +262,8 @@ def _split_around_headers(sealed: bytes) -> tuple[bytes, bytes, bytes] | None:
     """Split a sealed property list into three parts: before, within and after its header table.
 
     This is the fast path of `delivered`. Return None if it doesn't apply, because the list has a
-    reserved header or a property that RabbitMQ may change. Raises `ValueError`.
+    reserved header or a property that RabbitMQ may change. Raises `ValueError` if the list is
+    malformed.
     """
     start, end = _layout(sealed)
     flags = sealed[0] << 8 | sealed[1]
@@ -341,7 +343,7 @@ def _reported(outer: bytes, sealed: bytes) -> tuple[bytes, list[str]]:
     `outer` is the message's unencrypted header table, and `sealed` is the table that the publisher
     encrypted. A header is left out if `sealed` has one of the same name. The result is a pair: the
     encoded headers, and the names of those headers that are in `_INTERCEPTOR_HEADERS`. Raises
-    `ValueError`.
+    `ValueError` if a table is malformed.
     """
     check_table(outer)
     found = {
@@ -377,7 +379,7 @@ def headers_end(encoded: bytes) -> int:
 
 def plain(encoded: bytes) -> bytes:
     """Return the properties to deliver for an unsealed message, with any
-    ``x-ciphermq-`` headers removed. Raises `BodyRefused`.
+    ``x-ciphermq-`` headers removed. Raises `BodyRefused` if the list is malformed.
     """
     try:
         # Always call `_layout`, because it refuses a list with extra bytes after the last property.

@@ -55,9 +55,9 @@ class UpdateTables(Operation):
 def after_migrate(using: str, plan: object = None, **_: object) -> None:
     """Create or upgrade the tables after `migrate`.
 
-    This upgrades tables that the project's own migration has just created, and creates the tables
-    in a test database that has migrations turned off. `flush` sends the same signal, but without a
-    `plan`, and is ignored.
+    A project may create the tables in a migration of its own, with SQL from an earlier release of
+    CipherMQ. This function then upgrades them. It also creates the tables in a test database that
+    has migrations turned off. `flush` sends the same signal, but without a `plan`, and is ignored.
     """
     connection = connections[using]
     if plan is None or not belong_in(connection):

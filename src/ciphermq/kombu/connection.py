@@ -57,9 +57,10 @@ class ConnectionSettings(msgspec.Struct, frozen=True):
     strict_routes: bool = False
     """Whether to refuse a message that came by a route that this connection has not declared."""
     dead_letters_from: tuple[str, ...] = ()
-    """The queues whose dead letters may be routed to a queue that this application consumes. A dead
-    letter keeps the exchange and routing key with which it was sent, so messages that were sent to
-    these queues are accepted too.
+    """The queues whose dead letters may be routed to a queue that this application consumes. A
+    consumer checks that each message's exchange and routing key lead to the consumed queue. A dead
+    letter still has those that led to its original queue, so the check also accepts a route that
+    leads to one of the queues named here.
     """
 
 

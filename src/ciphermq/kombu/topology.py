@@ -140,8 +140,10 @@ class KombuTopology:
 
         This works only for a queue that this connection already keeps alive.
 
-        Return False if the queue needs a full `declare_queue`. Any thread may call this, because
-        Celery declares the result queue on every call of a task.
+        Return False if the queue needs a full `declare_queue`.
+
+        Celery declares the result queue on every call of a task. To keep that fast, any thread may
+        call this method directly, without switching to the event loop's thread.
         """
         name = self._queues.get(queue) if celery_hooks.is_results(queue) else None
         return name is not None and self._keep_alive.renew(name, self)

@@ -65,7 +65,9 @@ SERIAL_SIZE: Final = 20
 SECRET_SIZE: Final = 32
 """The size in bytes of a group's secret, from which the group's private key is derived."""
 FORMER_KEY_SIZE: Final = 1 + SECRET_SIZE
-"""The size in bytes of a former key before it is encrypted: its suite and its secret."""
+"""A group's record also holds the keys that the group had before its current one. This is the
+unencrypted size in bytes of each such key: one byte for the cipher suite, and then the secret.
+"""
 
 _KEY: Final = struct.Struct(">BH")
 _MIDDLE: Final = struct.Struct(">QQQ32sH")

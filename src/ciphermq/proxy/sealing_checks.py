@@ -4,8 +4,8 @@ If a mistyped rule matches nothing, the messages that it was meant for fall unde
 rule, or under none. So a rule that looks mistyped is refused.
 
 Only control commands and configuration files are checked. The configuration that a restarted proxy
-inherits from the old process is not checked. So the proxy keeps working with it, and the operator
-can delete its faulty rules one by one.
+inherits from the old process is not checked. So the proxy keeps working even if that configuration
+has faulty rules, and the operator can delete them one by one.
 """
 
 from __future__ import annotations
@@ -96,7 +96,9 @@ def check_publish_rule(rule: PublishRule, *, strict: bool) -> None:
                 f"{where} has no receivers, so RabbitMQ would read its messages. Name them, or say "
                 "that this is meant with PLAIN (plain = true)."
             )
-        return  # a rule without receivers seals nothing, so a typo in its patterns leaks nothing
+        # A typo in a pattern makes a rule miss its messages, which may then be sent unencrypted.
+        # This rule would not encrypt them anyway, so its patterns need no check.
+        return
     if rule.plain:
         raise ProxyError(f"{where} is plain and has receivers: choose one.")
     if rule.exchange in _DEFAULT_EXCHANGE:

@@ -1,9 +1,10 @@
 """Hopscotch hashing: a record is in one of the 256 slots that begin at its home slot.
 
-These slots are the home slot's *neighbourhood*. Neighbourhoods overlap, and a search reads one of
-them, a kilobyte of tags, however full the table is. Implementations in C use neighbourhoods of 32
-or 64 slots. That is too few for a table that stays 90 % full while keys come and go, and in Python
-a larger neighbourhood costs nothing.
+These slots are the home slot's *neighbourhood*. Neighbourhoods overlap. Each slot has a *tag*,
+which is four bytes of the hash of its record's key. A search reads the tags of one neighbourhood,
+which take a kilobyte, however full the table is. Implementations in C use neighbourhoods of 32 or
+64 slots. That is too few for a table that stays 90 % full while keys come and go, and in Python a
+larger neighbourhood costs nothing.
 
 A new record takes the first empty slot from its home slot on. If that slot is outside the
 neighbourhood, it is brought closer in hops. In each hop, an earlier record whose own neighbourhood
@@ -57,8 +58,8 @@ class Hopscotch(Layout):
         """
         first = free - _NEIGHBOURHOOD + 1
         # A record may move to `free` if the slot that its hash selects is `first` or later. That
-        # slot grows with the record's tag (four bytes of its hash), and `least` is the lowest tag
-        # that qualifies.
+        # slot's number grows with the record's tag (four bytes of its hash), and `least` is the
+        # lowest tag that qualifies.
         least = -(-(first << 32) // self._slots)
         fits = map(least.__le__, self._tags[first:free])
         slot = next(compress(count(first), fits), -1)

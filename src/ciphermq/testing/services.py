@@ -39,7 +39,9 @@ _UNSETTLED: Final = (
     " UNION SELECT receivers, routing_key, 1 = 1 FROM ciphermq_outbox_sealed"
     " JOIN ciphermq_outbox_route r ON r.id = route"
 )
-"""Selects each destination that has messages in the Outbox, and whether any is still unsent."""
+"""Selects each destination that has messages in the Outbox, and whether any of those messages is
+still unsent.
+"""
 
 
 class ServiceThread:
@@ -49,7 +51,9 @@ class ServiceThread:
         self.service = service
         self.handler_errors: list[Exception] = []
         self.failed: set[tuple[str, str]] = set()
-        """The queue's name and the broker's id for each message on which a handler has failed."""
+        """The messages on which a handler has failed. Each is a pair: the name of its queue, and
+        the id by which the broker knows the message.
+        """
         self._failure: BaseException | None = None
         self._runner: ServiceRunner | None = None
         begun = threading.Event()

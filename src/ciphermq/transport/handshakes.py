@@ -42,13 +42,13 @@ That is enough for three round trips to the other side of the earth.
 """
 
 GRACE_PER_PEER: Final = 0.0005
-"""A new connection's grace period, in seconds for each connection that awaits its ClientHello.
+"""The seconds that each connection without a ClientHello adds to the grace period.
 
 At the connection limit, the oldest connection without a ClientHello is closed to make room for a
-new one. But a real client needs a moment to send its ClientHello, so it is safe during the grace
-period. With N such connections the period is N * 0.0005 s, but at most `STALL`, and all N can be
-replaced in that time. The server can therefore accept 2,000 connections a second even if N is
-small, and the kernel's accept queue keeps moving.
+new one. But a real client needs a moment to send its ClientHello, so a connection is not closed
+during a grace period after it was accepted. With N such connections, the period is N * 0.0005 s,
+but at most `STALL`. All N can be replaced once in each period, which makes at least 1 / 0.0005 =
+2,000 new connections a second. So the kernel's accept queue keeps moving even if N is small.
 """
 
 _MAX_STARTS: Final = 4
@@ -252,9 +252,10 @@ class PendingHandshakes:
     def _on_failed(self, pending: _Pending, error: CipherMQError) -> None:
         self._forget(pending)
         if not pending.displaced and pending.connection is not None:
-            # If the handshake timed out before the transport was attached, TLS has seen no bytes.
-            # The peer then looks like a port check, although it has sent a ClientHello. So don't
-            # count an aborted connection as a port check.
+            # We abort a connection when its handshake times out. If that happens before the
+            # transport is attached, TLS has seen no bytes. The peer then looks like a monitor that
+            # only tests the port (`probed`), although it has sent a ClientHello. So a connection
+            # that we have aborted never counts as such a test.
             probed = pending.connection.probed and not pending.aborted
             self._acceptor.failed(pending.peer, error, probed=probed)
 

@@ -1,6 +1,7 @@
 """``config.json``: the configuration of a CipherMQ 1.x sender or receiver.
 
-There are three generations, identified by their content::
+The file has three generations, each named after the version of 1.x that it was written for.
+"1.4" stands for the 1.4 versions other than 1.4.0. A file's keys show its generation::
 
     1.4.0   none of the keys below; a sender may have ``queue_name`` and ``routing_key``
     1.4     ``bindings``, ``logging``

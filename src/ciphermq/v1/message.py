@@ -8,9 +8,11 @@ fields::
      "enc_session_key": BASE64,
      "nonce": BASE64,
      "ciphertext": BASE64,
-     "tag": BASE64,                 1.4.0 only; later, or if empty, the tag ends the ciphertext
+     "tag": BASE64,                 only in version 1.4.0
      "sent_time": ...,              and whatever else a client adds
     }
+
+If the field ``tag`` is missing or empty, the authentication tag is at the end of ``ciphertext``.
 
 A 1.x message begins with ``{`` and a sealed batch with ``CMQ2``, so the first byte identifies the
 kind.

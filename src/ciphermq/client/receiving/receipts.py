@@ -1,7 +1,7 @@
 """Sends receipts, which say that messages are done or rejected, to senders that ask for them.
 
-A receipt that fails for a temporary reason is retried, but only from memory. A sender that gets no
-receipt sends the message again, and the duplicate gets another receipt.
+A receipt that fails for a temporary reason is retried, but is kept only in memory. A sender that
+gets no receipt sends the message again, and the duplicate gets another receipt.
 """
 
 from __future__ import annotations
@@ -111,11 +111,14 @@ class _PendingReceipts:
     number keeps growing.
     """
     keys: int = 0
-    """How many times messages with an ordering key were added. The sender holds back each such
-    key's next message until this receipt arrives.
+    """How many times messages with an ordering key were added to these receipts. The sender holds
+    back each such key's next message until this receipt arrives.
     """
     awaited: asyncio.Event = field(default_factory=asyncio.Event)
-    """Set when a message with an ordering key is added, which ends the wait for more messages."""
+    """Set once these receipts cover a message with an ordering key. `_linger` normally delays a
+    receipt to collect more messages. This event ends that delay, because the sender holds back the
+    key's next message until the receipt arrives.
+    """
 
     def receipts(self) -> list[_Unsent]:
         ranges = [
@@ -194,7 +197,7 @@ class ReceiptSender:
         return next((each.answered for each in pending if each and each.keys), None)
 
     async def close(self, limit: float) -> None:
-        """Wait up to `limit` seconds for the receipts that are owed."""
+        """Wait up to `limit` seconds until the pending receipts are sent, and then stop sending."""
         with self._lock:
             addresses = list(self._owed)
         for address in addresses:

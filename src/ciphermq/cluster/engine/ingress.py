@@ -1,4 +1,4 @@
-"""Publishes what clients send, and drops duplicates."""
+"""Publishes clients' batches to RabbitMQ, and drops duplicates."""
 
 from __future__ import annotations
 
@@ -120,8 +120,8 @@ class ClientIngress:
     ) -> asyncio.Task[Published]:
         """Start publishing a batch, and return a task that ends when RabbitMQ has confirmed it.
 
-        If `to` is given, the batch goes to exactly these queues, whatever is bound to its exchange
-        by now.
+        If `to` is given, the batch goes to exactly these queues, and the current bindings of its
+        exchange are ignored.
         """
         loop = asyncio.get_running_loop()
         mark = self._fingerprint(publish.sealed)
@@ -270,7 +270,7 @@ class ClientIngress:
     def _refuse_later_batches(self, key: _Key, queues: dict[str, str]) -> None:
         """After the batch `key` was refused, refuse its client's later batches to `queues` too.
 
-        Otherwise they could overtake that batch before the client has resent it.
+        Otherwise the later batches could overtake the refused one before the client resends it.
         """
         for each in dropwhile(key.__ne__, self._running):
             if each[0] == key[0]:

@@ -156,9 +156,12 @@ def revocation_list(
 ) -> x509.CertificateRevocationList:
     """Make a complete CRL that is valid until `end_ms`, or by default for `CRL_LIFETIME`.
 
-    `last_ms` is the date of the previous CRL. `number_in_batches` adds the extension
-    `names.NUMBER_IN_BATCHES`. `grace_days` adds the extensions `names.SELF_RENEWAL` and
-    `names.EARLY_RENEWAL`.
+    `last_ms` is the date of the previous CRL. With `number_in_batches`, the CRL tells clients to
+    put the CRL's number into each batch that they send.
+
+    If `grace_days` is not None, the CRL announces that the CA renews certificates on request, until
+    that many days after their expiry. The CRL then also announces that clients may ask before the
+    last third of a certificate's lifetime.
     """
     end_ms = now_ms + CRL_LIFETIME * 1000 if end_ms is None else end_ms
     begin = dates.from_ms(now_ms) - _SKEW

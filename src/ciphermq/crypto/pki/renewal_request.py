@@ -5,9 +5,9 @@
     "CMQN" | u8 version | u64 made_ms | u8 count | count * (u16 length | certificate) | signature
 
 A request contains its holder's certificate, followed by the holder's TLS-only certificate if there
-is one. It needs nothing else, because a renewal changes only dates and serial number. The request
-is signed with the key of the first certificate, so somebody who steals only the TLS-only key can't
-request renewals.
+is one. The CA needs no other details, because a renewal changes only the dates and the serial
+number. The request is signed with the key of the first certificate, so somebody who steals only the
+TLS-only key can't request renewals.
 """
 
 from __future__ import annotations
@@ -136,8 +136,9 @@ def _extension(certificate: x509.Certificate, oid: x509.ObjectIdentifier) -> byt
 def due_ms(certificates: Sequence[x509.Certificate], *, early: bool = False) -> int:
     """Return the earliest time at which any of `certificates` is due for renewal.
 
-    A certificate is due when the last third of its lifetime begins. With `early`, it is due
-    `EARLY_RENEWAL` before its expiry if that is sooner, but not before half its lifetime is over.
+    A certificate is due when the last third of its lifetime begins. With `early`, a certificate is
+    also due once it has at most `EARLY_RENEWAL` seconds left. It is never due in the first half of
+    its lifetime.
     """
     early_ms = EARLY_RENEWAL * 1000 if early else 0
     return min(

@@ -30,14 +30,16 @@ class RepeatedBatches:
     """One connection's cache of batches that are delivered in parts. Both sides have one.
 
     A sealed batch can't be split, so a delivery of some of its messages needs the whole batch.
-    Without this cache, a batch of 1,000 dead letters with 1,000 different reasons would cross the
-    connection 1,000 times.
+    Dead letters with different reasons need separate DELIVER frames. So without this cache, a batch
+    of 1,000 dead letters with 1,000 different reasons would cross the connection 1,000 times.
 
     A DELIVER of part of a batch has a bitmap of the messages that it delivers. The client keeps
     that batch in a numbered slot that the server chooses, and later DELIVERs name the slot instead
-    of repeating the batch. A connection that gets only whole batches caches nothing. Dead letters
-    from several batches may be delivered alternately, so such batches use slots 1 to 15. The parts
-    of any other batch follow each other, so slot 0 is enough for them.
+    of repeating the batch. A connection that gets only whole batches caches nothing.
+
+    Batches of dead letters use slots 1 to 15, because the parts of several such batches may be
+    delivered alternately. The parts of any other batch follow each other, so slot 0 is enough for
+    them.
     """
 
     def __init__(self) -> None:

@@ -109,11 +109,12 @@ class FramePattern:
 
 
 class FrameShape:
-    """A fast path for messages with fixed-size method and header frames, and bodies of any size.
+    """A fast path for a stream of messages in which only the size of the body frame varies.
 
-    At first each message is checked as three 8-byte integers, one for each frame. Each integer
-    consists of the previous frame's end byte and this frame's header. Once the body sizes have been
-    learnt, a regular expression for those sizes skips many messages at a time in C.
+    Each message has three frames: method, content header and body. At first, messages are checked
+    one by one. For each frame, its first seven bytes (type, channel and size) and the previous
+    frame's end byte are compared as one 8-byte integer. If the same few body sizes keep recurring,
+    a regular expression is compiled for those sizes, and skips many messages at a time in C.
     """
 
     __slots__ = (
@@ -130,7 +131,7 @@ class FrameShape:
         self._limit = limit
         self._heads = method, header
         self._sizes: set[int] = set()
-        """The headers of the body frames seen so far, which give their sizes.
+        """The 7-byte headers of the body frames seen so far. Each includes its frame's size.
 
         Each is stored as an 8-byte integer: the previous frame's end byte, then the header.
         """
@@ -143,7 +144,8 @@ class FrameShape:
     def learn(cls, found: list[bytes], limit: int) -> Self | None:
         """Return a `FrameShape` for the frame headers in `found`, or None if they don't fit one.
 
-        They fit if they begin with two messages that differ only in their body frames.
+        They fit if they begin with two messages whose method frames have the same size and channel,
+        and whose content header frames do too.
         """
         kinds = [head[0] for head in found[:6]]
         if kinds != [METHOD, HEADER, BODY] * 2 or found[:2] != found[3:5]:
@@ -219,8 +221,9 @@ With fewer messages, compiling would cost more time than it saves.
 def _messages(method: bytes, header: bytes, bodies: frozenset[int]) -> re.Pattern[bytes]:
     """Compile a regular expression that matches `_AT_ONCE` messages in a row.
 
-    Each message must have a method frame and a header frame that begin with the bytes `method` and
-    `header`. Its body frame must begin with one of the frame headers in `bodies`.
+    Each message's method frame must begin with the seven bytes `method`, and its content header
+    frame with the seven bytes `header`. `bodies` holds the allowed beginnings of its body frame, as
+    integers.
     """
     end = re.escape(bytes([END]))
     one = b"".join(re.escape(head) + _payload(head) + end for head in (method, header))

@@ -37,7 +37,9 @@ class Changes(msgspec.Struct, kw_only=True):
     """For each kind and name of a changed definition, the original at the source."""
 
     def note(self, kind: str, old: Json, new: Json | None) -> None:
-        """Record that `old` is replaced by `new`, or left behind if that is None."""
+        """Record that the target gets the definition `new` instead of `old`, or neither if `new` is
+        None.
+        """
         name = str(old["name"])
         self.there.setdefault(kind, {})[name] = new
         self.here.setdefault(kind, {})[name] = old
@@ -57,9 +59,10 @@ class Changes(msgspec.Struct, kw_only=True):
         return Changes(there=self.here, here=self.there)
 
     def again(self) -> Changes:
-        """Return the changes that a new attempt at the move starts with.
+        """Return a copy for a new attempt at the move, with only the replaced definitions.
 
-        Decisions to leave a definition behind are dropped, because the user has to make them again.
+        An entry of None records that the user chose not to create a definition at the target. The
+        copy omits such entries, because the user has to make that choice again.
         """
         found = Changes()
         for kind, things in self.there.items():

@@ -40,7 +40,7 @@ array).
 While a message waits in a temporary queue, this header holds its original properties.
 """
 _WRAPPED_FLAGS: Final = ((1 << 13) | (1 << 12)).to_bytes(2, "big")
-"""The flags of a message with headers and a delivery mode."""
+"""The property flags of a message whose only properties are headers and a delivery mode."""
 _DURABLE: Final = b"\x02"
 _NOT_WRAPPED: Final = "a message that was set aside is not as a move has written it"
 
@@ -78,7 +78,9 @@ class MovedMessage(NamedTuple):
 
     @property
     def user_id(self) -> str | None:
-        """The validated user id, if the message has one. Raises `AmqpFault` (502).
+        """The message's AMQP property ``user_id``, or None if the message has none.
+
+        Raises `AmqpFault` (502) if the content header ends before the end of that property.
 
         The properties before the user id are skipped, not decoded, because pamqp refuses many
         values that RabbitMQ accepts, such as a correlation id that is not UTF-8.

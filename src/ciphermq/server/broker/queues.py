@@ -38,7 +38,7 @@ can't serve as such a key, because it is a time of day.
 
 
 class Queue:
-    """A queue, its entries and their counts. It makes no decisions."""
+    """A queue's entries and counts. This class only keeps the state, and makes no decisions."""
 
     def __init__(self, queue_id: int, spec: QueueSpec) -> None:
         self.id = queue_id
@@ -99,7 +99,7 @@ class Queue:
         self.held: dict[int, Unacked] = {}
         """The unacked deliveries, by tag."""
         self.parked: dict[QueueEntry, dict[int, Bitmap]] = {}
-        """The messages that are held back from delivery. For each entry, they are grouped by the
+        """The messages that are held back from delivery. Each entry's messages are grouped by the
         monotonic time in ms when they become ready. Two keys are special: `UNTIL_DUE` is for
         delayed messages, and 0 is for damaged messages, which never become ready.
         """
@@ -399,7 +399,7 @@ class Queue:
         self.restore([])
 
     def restore(self, entries: list[QueueEntry]) -> None:
-        """Set the ready entries, after a replay."""
+        """Replace the ready entries, for example after the journal has been replayed."""
         self.sealed.restore([entry for entry in entries if not entry.batch.foreign])
         self._foreign.restore([entry for entry in entries if entry.batch.foreign])
 
@@ -464,7 +464,7 @@ class QueuePage:
 
 
 class Unacked(msgspec.Struct, eq=False, weakref=False):
-    """An unsettled delivery: messages of one entry, with one consumer."""
+    """An unsettled delivery: messages of one entry that were delivered together."""
 
     tag: int
     entry: QueueEntry
@@ -484,7 +484,9 @@ class Unacked(msgspec.Struct, eq=False, weakref=False):
     candidates: bool = False
     """Whether the delivery's messages are suspected of crashing consumers (poison messages)."""
     isolated: bool = False
-    """Whether the delivery is isolated, so that its consumer gets no other delivery for now."""
+    """Whether the consumer gets no other delivery for now, because this delivery may contain a
+    message that crashes consumers.
+    """
 
     @property
     def timeout_ms(self) -> int:
@@ -676,7 +678,9 @@ class QueueEntry(msgspec.Struct, gc=False, eq=False, weakref=False):
 
     @property
     def crashes(self) -> Levels:
-        """For each message, how often a consumer crashed or timed out while it was unacked."""
+        """For each message, how often a consumer crashed or timed out while the message was
+        unacked.
+        """
         return (self.history and self.history.crashes) or {}
 
     @property
@@ -709,7 +713,7 @@ class QueueEntry(msgspec.Struct, gc=False, eq=False, weakref=False):
         return bitmap.by_level(self.history.attempts if self.history else {}, bits)
 
 
-# A consumer's credit is the number of further messages that it will take. A whole batch is
+# A consumer's credit is the number of further messages that it will take. A whole batch may be
 # delivered as long as the credit is above zero. So a consumer may exceed its credit by less than
 # one batch, and its credit is then negative.
 
@@ -793,11 +797,11 @@ class Consumer:
         once.
         """
         self.shares = False
-        """Whether the consumer leaves part of a batch for consumers that may join later, even while
-        it is the only one.
+        """Whether the consumer may get only part of a batch even while it is the queue's only
+        consumer, so that messages are left for consumers that connect later.
         """
         self.waiting = False
-        """Whether the consumer waits for a delivery in its queue's round-robin."""
+        """Whether the consumer is waiting for its turn in the queue's round-robin of consumers."""
         self.held: dict[int, Unacked] = {}
         """The consumer's unacked deliveries, by tag, oldest first."""
         self.heard_ms = 0

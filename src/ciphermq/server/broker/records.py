@@ -108,7 +108,9 @@ class DelayedBatchRecord(BatchRecord, frozen=True, array_like=True, gc=False):
     """
 
     due_ms: int = 0
-    """When the batch is due. This is 0 if a plain `BatchRecord` was decoded."""
+    """When the batch may first be delivered. A stored `BatchRecord`, which lacks this field, is
+    decoded with this class too, and then the value is 0.
+    """
 
 
 class AckRecord(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -138,7 +140,9 @@ class CrashRecord(msgspec.Struct, frozen=True, array_like=True, gc=False):
     pos: int
     bits: bytes
     crashes: int | None = None
-    """The number of crashes, or None if a plain `AttemptRecord` was decoded."""
+    """The number of crashes. A stored `AttemptRecord`, which lacks this field, is decoded with this
+    class too, and then the value is None.
+    """
 
 
 class DeadRecord(msgspec.Struct, frozen=True, array_like=True):
@@ -192,10 +196,12 @@ class CopiedEntry(msgspec.Struct, frozen=True, array_like=True):
 
 
 class DelayedEntry(CopiedEntry, frozen=True, array_like=True):
-    """The state of a delayed entry, for a `CopyRecord` that is written before the entry is due."""
+    """An entry's state in a `CopyRecord`, if the entry's messages may not be delivered yet."""
 
     due_ms: int = 0
-    """When the entry is due. This is 0 if a plain `CopiedEntry` was decoded."""
+    """When the entry's messages may first be delivered. A stored `CopiedEntry`, which lacks this
+    field, is decoded with this class too, and then the value is 0.
+    """
 
 
 class CopyRecord(msgspec.Struct, frozen=True, array_like=True):
@@ -216,7 +222,9 @@ class CopyRecord(msgspec.Struct, frozen=True, array_like=True):
 
 
 class StoredCopy(CopyRecord, frozen=True, array_like=True):
-    """A `CopyRecord` as it is decoded: any entry may have a `due_ms`."""
+    """The class with which a stored `CopyRecord` is decoded, so that delayed entries keep their
+    `due_ms`.
+    """
 
     entries: Sequence[DelayedEntry]
 
@@ -226,7 +234,7 @@ class DedupRecord(msgspec.Struct, frozen=True, array_like=True):
 
     newest_ms: int
     seen: dict[str, bytes]
-    """For each client, 32 bytes for each of its batches: the id and the fingerprint."""
+    """Maps a client to its batches. Each batch takes 32 bytes: its id and its fingerprint."""
 
 
 encode: Final = msgspec.msgpack.Encoder().encode

@@ -25,7 +25,7 @@ Sealed = bytes | bytearray | memoryview
 
 
 class Guarantees(msgspec.Struct, frozen=True):
-    """What an engine guarantees. One conformance suite tests each engine for what it declares."""
+    """What an engine guarantees. A shared test suite checks each engine's guarantees."""
 
     partial_ack: bool
     """Whether a confirmed ack survives a crash even if it covers only part of a batch. If not,
@@ -183,7 +183,7 @@ class EngineSink(Protocol):
 
     def deliver(self, delivery: Delivery) -> None: ...
     def cancelled(self, consumer: int, reason: str, code: str) -> None:
-        """Tell a consumer that the engine has ended it, although it did not ask for that."""
+        """Report that the engine has ended a consumer, without a request from the client."""
 
 
 class Engine(Protocol):
@@ -195,8 +195,8 @@ class Engine(Protocol):
     def clock(self) -> BrokerClock:
         """The engine's clock.
 
-        The server has it check for jumps of the system's time, and passes it the times that clients
-        report.
+        The server tells this clock when to check for jumps of the system's time, and passes on the
+        times that clients report.
         """
 
     @property
@@ -300,8 +300,9 @@ class Engine(Protocol):
         `instance` is an id that a receiver keeps across its connections. When a receiver reconnects
         with the same id, the broker knows that it has not crashed.
 
-        With `shares`, the consumer leaves part of a batch for later consumers, even while it is the
-        only one.
+        A batch's messages are normally divided only if the queue has several consumers. With
+        `shares`, even a queue's only consumer may get just part of a batch at a time, so that
+        messages are left for consumers that connect later.
 
         With `exclusive`, the consumer has the queue to itself, and an ack timeout ends it. Other
         consumers get `Unavailable` while the exclusive consumer or its unacked messages remain. A
@@ -409,7 +410,8 @@ class Engine(Protocol):
     ) -> int:
         """Move messages from the dead-letter queue `queue` back to their original queues.
 
-        `check` is called with each of these queues; messages stay if it raises `AccessRefused`.
+        `check` is called with each original queue. If `check` raises `AccessRefused`, that queue's
+        messages are not moved.
         """
 
     async def read_dead(self, queue: str, broker_id: int) -> tuple[Peeked, Sealed]:
@@ -418,7 +420,8 @@ class Engine(Protocol):
         The returned bytes are empty if they are damaged.
 
         `broker_id` is the batch's id plus the message's index. Of several dead letters with this
-        id, the oldest is meant. Raises `NotFound` if there is none, or it is unacked.
+        id, the oldest is meant. Raises `NotFound` if there is no such dead letter, or if it is
+        delivered and unacked.
         """
 
     async def redrive_dead(

@@ -57,9 +57,10 @@ def accept(storage: BrokerStorage, found: Inspection) -> list[str]:
         done.append(f"the old catalog is in {_set_aside(storage.catalog)}")
         catalog = ""
     elif found.unchecked is not None or storage.settings is None:
-        # We may not know the catalog's present name: either its check has failed, or it is in
-        # PostgreSQL and we have no configuration with which to connect. In those cases, keep the
-        # name that the old marker file records.
+        # The marker file identifies the catalog by a unique id, the catalog's `name`. We don't know
+        # that id if reading the catalog has failed, or if the catalog is in PostgreSQL and we have
+        # no configuration with which to connect. In those cases, keep the id from the old marker
+        # file.
         former = next((each.catalog for each in found.markers.values()), "")
         catalog = former if found.unchecked or former.startswith(POSTGRES) else catalog
     key = storage.settings.storage.at_rest_key_path if storage.settings else None
@@ -85,7 +86,7 @@ def _set_aside(catalog: Path) -> Path:
     names = (catalog.with_name(f"damaged-catalog-{number}") for number in count(1))
     aside = next(path for path in names if not (path / catalog.name).exists())
     disk.make_private_directory(aside)
-    # Move the write-ahead log first. If it stayed behind, SQLite would apply it to a new catalog.
+    # Move the write-ahead log first. SQLite would apply a log that stayed behind to a new catalog.
     for suffix in ("-wal", "-shm", ""):
         if (path := catalog.with_name(catalog.name + suffix)).exists():
             path.rename(aside / path.name)
@@ -114,8 +115,8 @@ def start_empty(storage: BrokerStorage) -> NameList:
     _check_stopped(storage)
     copies = modification_times(outer_paths(storage.settings, storage.config))
     marker = Marker(directory=str(storage.directory), accepted=True, copies=copies)
-    # The broker can start as soon as the marker file is written, and it then needs the list of
-    # names that stay reserved for their former owners. So write that list first.
+    # The broker can start as soon as the marker file is written, and the broker then needs the list
+    # of names that stay reserved for their former owners. So write that list first.
     names = _begin_recovery(storage)
     write_marker(storage.directory / INNER, marker)
     return names

@@ -10,8 +10,9 @@ Applications often pair two listeners: `before_commit` stores a list of the chan
 "note") in the session, and `after_commit` acts on that list. If the session commits again without
 new changes, `before_commit` would replace the list with an empty one before the deferred
 `after_commit` has seen it. So when the application makes such a commit, we skip the `before_commit`
-listeners that store a list. Its other listeners still run, because they may have work to do that we
-can't see. When CipherMQ itself makes such a commit, we skip all `before_commit` listeners.
+listeners that store a list. The other `before_commit` listeners still run, because they may have
+work to do that we can't see. When CipherMQ itself makes such a commit, we skip all `before_commit`
+listeners.
 """
 
 from __future__ import annotations
@@ -48,7 +49,10 @@ class CommitListeners:
         self._notes = SessionNotes(session)
         self._own_savepoints: WeakSet[Any] = WeakSet()
         self._committing: object = None
-        """The session's outermost transaction that has most recently committed."""
+        """The top-level SQLAlchemy transaction that the session is committing, or has committed
+        last. When this transaction ends, its `after_transaction_end` listeners are deferred until
+        the real commit.
+        """
         self._watchers: dict[str, Callable[..., None]] = {}
         self._noted_info: object = None
         """A summary of `session.info` from just after the `before_commit` listeners last ran, or

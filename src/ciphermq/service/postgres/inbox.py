@@ -1,4 +1,4 @@
-"""A service's Inbox in PostgreSQL, which saves a query for most messages.
+"""A service's Inbox in PostgreSQL, which needs one query fewer for most messages.
 
 An ordinary Inbox looks each message up before delivering it, because the application may use the
 message without a transaction. A service's handler transaction begins by inserting the message's
@@ -42,7 +42,7 @@ class ServiceInbox(PostgresInbox):
         return self._own
 
     async def prune_in_steps(self, remember: float) -> AsyncIterator[int]:
-        """See `ServiceDatabase.prune_inbox`. This takes no further connection."""
+        """Prune as `ServiceDatabase.prune_inbox` describes, on the Inbox's own connection."""
         remember_ms = int(remember * 1000)
         # A prune first stores a cut-off time. It deletes the older rows only once every open
         # transaction can see that cut-off, so a long-running transaction can block the deletion.
@@ -67,8 +67,9 @@ class ServiceInbox(PostgresInbox):
     def _joined_entry(
         self, work: tables.Work, seq: int, handler_timeout: float
     ) -> JoinedWrite | None:
-        # To save a round trip, a message's Inbox row can be sent together with BEGIN. But the first
-        # row must be written in the ordinary way, because that also checks the tables' version.
+        # To avoid a round trip, a message's Inbox row can be sent together with BEGIN. But the
+        # first row must be written in the ordinary way, because that also checks the tables'
+        # version.
         if not (self._has_written_entry and len(work) == 1):
             return None
         return tables.new_entry(*work[0], seq, handler_timeout)

@@ -176,7 +176,9 @@ def _digest(route: Route, key: bytes) -> bytes:
 
 
 def enter(entry: Entry, seq: int, route: Route, key: bytes) -> Operation[None]:
-    """Add a new message with the ordering key `key` to the order table. `seq` is its row's."""
+    """Add a new message with the ordering key `key` to the order table. `seq` is the sequence
+    number of the message's row in the Outbox.
+    """
     yield Sql(
         f"INSERT INTO {TABLE} (id, route, digest, place, state)"
         " VALUES ($1::bytea, $2::bigint, $3::bytea, $4::bigint, 0)",
@@ -221,10 +223,13 @@ def has_new() -> Operation[bool]:
 
 
 def admit(*, keeps: bool) -> Operation[bool]:
-    """Give the oldest new entries their positions, and release each key's first message.
+    """Assign sending positions to the oldest rows of the order table that have none yet.
 
-    Returns whether more new entries may remain. `keeps` says whether the table of payloads that are
-    kept for resending can be used.
+    Then let the relay send the first pending message of each of their ordering keys. Returns
+    whether more rows without a position may remain.
+
+    An Outbox may keep the payloads of ended messages in a separate table, for `Outbox.resend`.
+    `keeps` says whether that table can be used.
     """
     entries = (
         "SELECT id, route, digest,"
@@ -248,10 +253,11 @@ def admit(*, keeps: bool) -> Operation[bool]:
 
 
 def advance(bases: Sequence[bytes], *, keeps: bool, routes: Iterable[int] = ()) -> Operation[None]:
-    """Let the ordering keys of the messages `bases` move on, if those messages have ended.
+    """Let the next message of each ordering key be sent, if the previous one has ended.
 
-    The entries of ended messages are closed, and each key's first pending message is released for
-    sending.
+    `bases` are the ids of the messages whose keys are checked. If such a message has ended, its
+    entry in the order table is deleted, or is marked as ended if its payload is kept for resending.
+    `keeps` is as in `admit`.
 
     Each subscriber of a topic has its own entry with the message's id, and its own order. With
     `routes`, only the entries of those routes are read.
@@ -312,7 +318,8 @@ def ended_unnoticed(after: bytes) -> Operation[tuple[list[bytes], bytes]]:
 def digests(bases: Iterable[bytes]) -> Operation[dict[Entry, bytes]]:
     """Return the hash of the ordering key of each entry with one of the ids `bases`.
 
-    An id shows whether its message has a key, so no statement runs if none has one.
+    A message's id shows whether the message has an ordering key. So no SQL statement runs if none
+    of these messages has one.
     """
     found: dict[Entry, bytes] = {}
     if (keyed := list(filter(ids.is_keyed, bases))) and (yield from has_table()):
@@ -420,7 +427,9 @@ def find_staged(routes: Sequence[int]) -> Operation[list[Entry]]:
 
 
 def unstage(rows: Sequence[Entry]) -> Operation[None]:
-    """Unblock a page of rows from `find_staged`, and release each that is first in its key."""
+    """Unblock up to `PAGE` rows from `find_staged`. The relay may then send each row that is the
+    first pending message of its ordering key.
+    """
     those = f"id IS NOT NULL AND {_THESE} AND receipts = {STAGED}"
     yield from together(for_rows(f"UPDATE {_WAITING} SET receipts = {HELD} WHERE {those}", rows))
     keeps = yield from kept_payloads.has_table()

@@ -1,9 +1,12 @@
-"""Decides whether an Outbox in a later schema of PostgreSQL's search path belongs to us.
+"""Decides whether an Outbox that PostgreSQL finds through its search path belongs to us.
 
-With the path ``stock, public``, the Outbox in ``public`` may belong to another service, whose relay
-would never send our messages. Or it may be ours, and then new tables in ``stock`` would hide the
-messages that wait there. The identity names in the tables are not verified, so this check only
-prevents mistakes.
+This is in doubt if the Outbox is not in the first schema of the search path. With the path ``stock,
+public``, an Outbox in ``public`` may belong to another service, whose relay would never send our
+messages. Or it may be ours, and then new tables in ``stock`` would hide the messages that wait in
+``public``.
+
+The Outbox's tables record the names of the identities that have used them, and the check looks for
+our name among those. The recorded names are not verified, so the check only prevents mistakes.
 """
 
 from __future__ import annotations
@@ -36,7 +39,8 @@ class OutboxOwner:
     def is_foreign(self, schema: str) -> Operation[bool]:
         """Return whether the Outbox in `schema` belongs to somebody else.
 
-        It does if this role may not use it, or if only other identities have used it.
+        That is so if our database role may not use the Outbox, or if only other identities have
+        used it.
         """
         ((usable,),) = yield Sql(
             "SELECT has_table_privilege($1::text, 'SELECT, INSERT')",
@@ -62,7 +66,7 @@ class OutboxOwner:
         return False
 
     def created(self) -> Operation[None]:
-        """Record the identity's name in newly created tables, to mark them as its own."""
+        """Record the identity's name in newly created tables, to mark it as their owner."""
         if name := self._known_name():
             yield Sql("INSERT INTO ciphermq_outbox_sender VALUES ($1::text)", name)
 

@@ -118,7 +118,7 @@ class WaitingMessages(NamedTuple):
 
     @property
     def encrypted(self) -> bool:
-        """Whether the rows were encrypted, and so have ids."""
+        """Whether the rows were stored encrypted. Encrypted rows have message ids."""
         return self.rows[0].key_id is not None
 
     @property
@@ -178,7 +178,9 @@ class RowReader:
         self._warned = False
 
     def forget(self) -> None:
-        """Drop the cached routes and skipped keys, which a restore may have made invalid."""
+        """Drop the cached routes and skipped keys, which a restore of the database may have made
+        invalid.
+        """
         self._routes.clear()
         self.destinations.clear()
         self.skipped = {}
@@ -189,7 +191,9 @@ class RowReader:
         for found, to, exchange, key in self._database.read(
             query(f"SELECT id, receivers, exchange, routing_key FROM ciphermq_outbox_route{which}")
         ):
-            with suppress(UsageError):  # the rows of a malformed route will fail verification
+            # A malformed route is left out of the cache. `_claims` then raises `RowForged` for each
+            # encrypted message row that refers to this route.
+            with suppress(UsageError):
                 route = self._routes[found] = Route(to.split(","), exchange, key)
                 for where in destinations(route):
                     self.destinations[where] = self.destinations.get(where, frozenset()) | {found}
@@ -242,7 +246,8 @@ class RowReader:
                 refused.append(WaitingMessages(route, [row], error=_held(row, error)))
                 are_all = False
                 break
-        # Group the rows again, because the first grouping used columns that were not yet verified.
+        # `_oldest` has already grouped the rows into batches, but by columns that were not yet
+        # verified. So group the accepted rows again.
         groups = _grouped(opened, batches)
         found = [
             WaitingMessages(route, each.items, each.expires_ms, each.due_ms) for each in groups

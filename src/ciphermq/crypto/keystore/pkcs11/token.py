@@ -47,7 +47,8 @@ _refused: Guarded[tuple[TokenAddress, Pin], str] = Guarded[
 ]().kept_at_forks()
 """The PINs that tokens have refused, in this process or in its parent before the fork. Maps a
 token's address and a PIN to the error message, so that the PIN is never sent to that token again.
-Each address has both a label and a serial number.
+The address has the label and serial number that the token itself reports, so the refusal is found
+whichever of the two a caller has used to name the token.
 """
 
 
@@ -88,7 +89,7 @@ class Token:
         self._serial = self._serial or serial
 
     def expect_serial(self, serial: str) -> None:
-        """Record the token's serial number, which identifies it if it hides its public keys."""
+        """Record the serial number, which identifies a token that hides its public keys."""
         self._serial = self._serial or serial
 
     def full_address(self) -> TokenAddress:
@@ -163,7 +164,7 @@ class Token:
         *,
         pin_first: bool = True,
     ) -> bytes:
-        """Call `use` with a private key, and pass it the PIN if the key needs that every time.
+        """Call `use` with a private key, and with the PIN if the key needs the PIN for each use.
 
         `use` is normally first called without the PIN. If that call fails for lack of a login, it
         is repeated with the PIN, because not every token marks the keys that need one. The repeat
