@@ -168,18 +168,15 @@ class PostgresInbox(RemoteInbox):
         )
 
     @contextmanager
-    def transaction_for(
-        self, connection: C, work: TransactionWork, handler_timeout: float = 0
-    ) -> Iterator[C]:
+    def transaction_for(self, connection: C, work: TransactionWork) -> Iterator[C]:
         """Internal: do what `transaction` does, for a caller that reads the outcome from `work`.
 
-        A service passes its `handler_timeout`, so that PostgreSQL's own timeouts don't end the
-        transaction sooner. Yields `connection`, inside a transaction.
+        Yields `connection`, inside a transaction.
         """
         application = self._application
         seq = tables.new_seq()
         claimed = [*work.asked]
-        joined = self._joined_entry(claimed, seq, handler_timeout)
+        joined = self._joined_entry(claimed, seq, work.handler_timeout)
         has_begun = False
         with work:
             try:
@@ -187,7 +184,7 @@ class PostgresInbox(RemoteInbox):
                     if guard.has_made_joined_write:
                         work.leave_out([0])
                     else:
-                        claim = self._claim(claimed, seq, handler_timeout)
+                        claim = self._claim(claimed, seq, work.handler_timeout)
                         work.leave_out(application.run(connection, claim))
                     has_begun = self._writing.open = True
                     try:
@@ -206,9 +203,7 @@ class PostgresInbox(RemoteInbox):
                 raise
 
     @asynccontextmanager
-    async def transaction_for_async(
-        self, connection: C, work: TransactionWork, handler_timeout: float = 0
-    ) -> AsyncIterator[C]:
+    async def transaction_for_async(self, connection: C, work: TransactionWork) -> AsyncIterator[C]:
         """Internal: do what `transaction_for` does, on an asynchronous connection.
 
         Yields `connection`, inside a transaction.
@@ -216,7 +211,7 @@ class PostgresInbox(RemoteInbox):
         application = self._application
         seq = tables.new_seq()
         claimed = [*work.asked]
-        joined = self._joined_entry(claimed, seq, handler_timeout)
+        joined = self._joined_entry(claimed, seq, work.handler_timeout)
         has_begun = False
         with work:
             try:
@@ -224,7 +219,7 @@ class PostgresInbox(RemoteInbox):
                     if guard.has_made_joined_write:
                         work.leave_out([0])
                     else:
-                        claim = self._claim(claimed, seq, handler_timeout)
+                        claim = self._claim(claimed, seq, work.handler_timeout)
                         work.leave_out(await application.run_async(connection, claim))
                     has_begun = True
                     yield connection

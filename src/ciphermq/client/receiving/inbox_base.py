@@ -203,8 +203,14 @@ class TransactionWork:
     ack state, according to whether the transaction has committed.
     """
 
-    def __init__(self, inbox: InboxBase, work: Sequence[Message | Batch]) -> None:
+    def __init__(
+        self, inbox: InboxBase, work: Sequence[Message | Batch], handler_timeout: float = 0
+    ) -> None:
         """Raise `UsageError` if a message or batch was received with another Inbox."""
+        self.handler_timeout = handler_timeout
+        """The timeout of a service's handler in seconds, or 0 outside a service. PostgreSQL's own
+        time limits must not end the transaction sooner.
+        """
         for each in work:
             if not isinstance(each, (Message, Batch)):
                 raise UsageError(f"a transaction's `work` is messages and batches, not {each!r}")

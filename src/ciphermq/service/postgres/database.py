@@ -247,7 +247,7 @@ class PostgresDatabase(ServiceDatabase):
         `PostgresSharedTransaction` if `is_shared` is true.
         """
         self._check_pool()
-        work = TransactionWork(inbox, call.messages)
+        work = TransactionWork(inbox, call.messages, call.handler_timeout)
         with (
             CallProgress(call, work) as progress,
             self._django.in_call() if self._django else _NO_BLOCK,
@@ -259,7 +259,7 @@ class PostgresDatabase(ServiceDatabase):
             try:
                 with (
                     disconnecting(call, borrowed) if is_shared else _NO_BLOCK,
-                    inbox.transaction_for(borrowed.connection, work, call.handler_timeout),
+                    inbox.transaction_for(borrowed.connection, work),
                 ):
                     progress.has_begun = True
                     self._read_only_since = None
@@ -295,7 +295,7 @@ class PostgresDatabase(ServiceDatabase):
         """Do what `_call_transaction` does, on an asynchronous connection. A timeout cancels the
         call's task, and so its running statement."""
         self._check_pool()
-        work = TransactionWork(inbox, call.messages)
+        work = TransactionWork(inbox, call.messages, call.handler_timeout)
         with CallProgress(call, work) as progress:
             async with self._pool.borrow_async() as borrowed:
                 progress.note_connected()
@@ -303,9 +303,7 @@ class PostgresDatabase(ServiceDatabase):
                 sends_before = self._sends
                 try:
                     with disconnecting(call, borrowed) if is_shared else _NO_BLOCK:
-                        async with inbox.transaction_for_async(
-                            borrowed.connection, work, call.handler_timeout
-                        ):
+                        async with inbox.transaction_for_async(borrowed.connection, work):
                             progress.has_begun = True
                             self._read_only_since = None
                             # If the block fails, tasks that the handler has started may still use
