@@ -17,7 +17,9 @@ from simulation.promises import breach_of, excuse, with_an_honest_broker, with_a
 from simulation.world import World
 
 _CANCELLED: Final = excuse(
-    a_confirmed_message_is_not_lost, "docs/reference/outbox.md", "the application cancels it"
+    a_confirmed_message_is_not_lost,
+    "docs/reference/outbox.md",
+    "Only the application discards a message",
 )
 
 
