@@ -179,7 +179,7 @@ def messages_of_one_key_have_their_effects_in_order(ledger: Ledger) -> Iterator[
 FORMER_WORKER: Final = excuse(
     messages_of_one_key_have_their_effects_in_order,
     "docs/concepts/order.md",
-    "can still commit a message that the standby has made a dead letter",
+    "still commit a message that the standby has made a dead letter",
 )
 
 
