@@ -71,7 +71,7 @@ async def note_on_topics(client: Client, dead: str) -> str:
     ]
     if not queues:
         return ""
-    return f"each topic has its own dead letters: for those, name the queue {' or '.join(queues)}"
+    return f"each topic has its own dead letters: for those, name {' or '.join(queues)} instead"
 
 
 async def _read_pages(
