@@ -2,10 +2,16 @@
 
 from __future__ import annotations
 
+import gc
+import importlib
 import subprocess
 import sys
+import threading
+import weakref
 
 import pytest
+
+from ciphermq._common import debugger
 
 # Each finaliser lets the other threads run, and so return from the frames that are being read.
 BUSY_PROGRAM = """
@@ -92,3 +98,21 @@ def test_a_stop_lasts_while_the_developer_steps(tmp_path, commands: str, stopped
         check=True,
     )
     assert ended.stderr.split() == stopped
+
+
+def test_a_look_at_the_stacks_keeps_no_local_variable_alive():
+    """A cursor that stays alive would keep its locks, even after its connection is closed."""
+    importlib.import_module("bdb")  # without a debugger's module, no stack is inspected
+
+    def work():
+        cursor = threading.Event()
+        looking = threading.Thread(target=debugger._has_stopped_a_thread)
+        looking.start()
+        looking.join()
+        return weakref.ref(cursor)
+
+    gc.disable()
+    try:
+        assert work()() is None
+    finally:
+        gc.enable()

@@ -112,8 +112,12 @@ def _has_stopped_a_thread() -> bool:
     if not names:
         return False
     with _collector_paused():
-        tops = sys._current_frames().values()  # noqa: SLF001 - it is documented
-        frames = (frame for top in tops for frame, _ in traceback.walk_stack(top))
+        tops = sys._current_frames()  # noqa: SLF001 - it is documented
+        # The result has this function's own frame, which refers to `tops`. That cycle would keep
+        # other threads' local variables, such as open cursors, alive until a garbage collection.
+        # So this thread's stack begins at the caller instead.
+        tops[threading.get_ident()] = sys._getframe(1)  # noqa: SLF001 - it is documented
+        frames = (frame for top in tops.values() for frame, _ in traceback.walk_stack(top))
         return any(
             (frame.f_code.co_name in names and _is_in_debugger(frame)) or _is_stepped(frame)
             for frame in frames

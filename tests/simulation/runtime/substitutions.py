@@ -23,7 +23,7 @@ from typing import Any, Final
 
 from cryptography import x509
 
-from ciphermq._common import chance, clock, disk, system, threads
+from ciphermq._common import chance, clock, debugger, disk, system, threads
 from ciphermq.client import sqlite
 from ciphermq.client.receiving.calls import watchdog
 from ciphermq.client.sync import handler_threads
@@ -87,6 +87,7 @@ def _seams(scheduler: Scheduler, network: Network, stack: ExitStack) -> list[_Re
         (blocking_receiver, "threading", _threading(scheduler)),
         (keepalive_thread, "keep_alive", lambda _connection: None),  # no loop is ever blocked
         (watchdog, "watching", nullcontext),
+        (debugger, "watching", nullcontext),  # its real thread acts at moments that no seed decides
         (BorrowedLoop, "inside", property(lambda _: not in_simulated_thread())),
         (sockets, "listen", network.listen),
         (sockets, "connect", network.connect),
