@@ -47,7 +47,7 @@ Advance = Callable[[int, int | None], None]
 
 
 class DirectRun(Protocol):
-    """One run of ``ciphermq send`` without an Outbox, in this version's format or that of 1.x."""
+    """One run of ``ciphermq send`` without an Outbox, in today's or CipherMQ 1.x's format."""
 
     confirmed: int
     total: int

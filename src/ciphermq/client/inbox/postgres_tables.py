@@ -305,7 +305,7 @@ class Marks(NamedTuple):
     that is not known.
     """
     last_value: str | None
-    """What the last SQL expression in `mark`'s argument `more_columns` has returned. It is None if
+    """The value of the last SQL expression in `mark`'s argument `more_columns`, or None if
     there were no such expressions, or if no entry was inserted.
     """
 

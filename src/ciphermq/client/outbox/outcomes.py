@@ -665,7 +665,7 @@ def _owe_again(base: bytes, bits: Bitmap, where: Destination, now_ms: int) -> Op
 def _replaceable(
     receipt_ids: list[bytes], where: Destination, routes: Mapping[int, Route]
 ) -> Operation[set[bytes]]:
-    """Return those of the stored rejection receipts, `receipt_ids`, that a "done" may overrule.
+    """Return the stored rejection receipts among `receipt_ids` that a "done" may overrule.
 
     `where` is the queue and the receiver that the new "done" receipt names.
     """

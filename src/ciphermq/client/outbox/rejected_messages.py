@@ -62,8 +62,8 @@ bitmap of messages.
 """
 
 # These SQL fragments find the rejections and the kept payload that belong to the index entry `e`.
-# They are used in subqueries, not joins, because for a join PostgreSQL may read the whole table of
-# outcomes, which by default covers a week.
+# For a join, PostgreSQL may read the whole table of outcomes, which by default covers a week. So
+# we use the fragments in subqueries.
 _ITS_OUTCOMES: Final = (
     "FROM ciphermq_outbox_outcome o WHERE o.id = e.id AND o.receipt = e.receipt AND o.done = 0"
     " AND length(o.bits) > 0"
