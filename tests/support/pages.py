@@ -1,4 +1,7 @@
-"""The programs and commands in the documentation, for the tests that run them."""
+"""The programs and commands in the documentation, for the tests that run them.
+
+A page is a `Path`, or a path under `docs/` without its suffix, such as `"services/order"`.
+"""
 
 from __future__ import annotations
 
@@ -9,29 +12,55 @@ from typing import Final
 ROOT: Final = Path(__file__).resolve().parents[2]
 DOCS: Final = ROOT / "docs"
 
-
-def section(page: Path, heading: str) -> str:
-    """Return the page's text between `heading` and the next heading."""
-    sections = re.split(r"^#+ ", page.read_text(), flags=re.MULTILINE)
-    (text,) = [each for each in sections if each.startswith(heading + "\n")]
-    return text
+# A comment in a code block looks like a heading, so the first alternative skips each block.
+_BLOCK_OR_HEADING: Final = re.compile(r"^```.*?^```$|^(#+) ([^\n]*)", re.MULTILINE | re.DOTALL)
 
 
-def blocks(page: Path, language: str, heading: str) -> list[str]:
-    """Return that section's code blocks in `language`."""
-    text = section(page, heading)
+def path_of(page: str | Path) -> Path:
+    """Return the page's file."""
+    if isinstance(page, Path):
+        return page
+    return DOCS / (f"{page}.md" if "/" in page else f"guides/{page}.md")
+
+
+def section(page: str | Path, heading: str | None = None, *, subsections: bool = False) -> str:
+    """Return the text from `heading` to the next heading, or without one the whole page.
+
+    With `subsections`, the text goes on to the next heading of the same or a higher level.
+    """
+    text = path_of(page).read_text()
+    if heading is None:
+        return text
+    headings = [each for each in _BLOCK_OR_HEADING.finditer(text) if each[1]]
+    found = [each for each in headings if each[2] == heading]
+    assert len(found) == 1, f"{page} has {len(found)} headings {heading!r}"
+    (start,) = found
+    later = headings[headings.index(start) + 1 :]
+    ends = (each.start() for each in later if not subsections or len(each[1]) <= len(start[1]))
+    return text[start.start(2) : next(ends, len(text))]
+
+
+def blocks(
+    page: str | Path, language: str, heading: str | None = None, *, subsections: bool = False
+) -> list[str]:
+    """Return the code blocks in `language` of a page, or of its section `heading`."""
+    text = section(page, heading, subsections=subsections)
     return re.findall(rf"^```{language}\n(.*?)^```$", text, re.MULTILINE | re.DOTALL)
 
 
-def _guide(page: str | Path) -> str:
-    return (page if isinstance(page, Path) else DOCS / f"guides/{page}.md").read_text()
+def programs(
+    page: str | Path,
+    language: str = "python",
+    heading: str | None = None,
+    *,
+    subsections: bool = False,
+) -> list[str]:
+    """Return `blocks`, which are in Python unless `language` says otherwise."""
+    return blocks(page, language, heading, subsections=subsections)
 
 
-def programs(page: str | Path, language: str = "python") -> list[str]:
-    """Return all code blocks in `language` of a page, or of the guide with this name."""
-    return re.findall(rf"^```{language}\n(.*?)^```$", _guide(page), re.MULTILINE | re.DOTALL)
-
-
-def commands(page: str | Path) -> list[str]:
-    """Return the lines to type of a page, or of the guide with this name."""
-    return re.findall(r"^\$ (.*)$", _guide(page), re.MULTILINE)
+def commands(
+    page: str | Path, heading: str | None = None, *, subsections: bool = False
+) -> list[str]:
+    """Return the lines to type of a page, or of its section `heading`."""
+    return re.findall(r"^\$ (.*)$", section(page, heading, subsections=subsections), re.MULTILINE)
