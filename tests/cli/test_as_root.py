@@ -11,8 +11,8 @@ import sys
 import pytest
 
 from ciphermq._common import disk
-from ciphermq.cli.broker import service
 from ciphermq.cli.main import run
+from ciphermq.cli.systemd import service
 from ciphermq.server.settings import load_server_settings
 from ciphermq.server.storage.marker import INNER, Marker, write_marker
 from support.broker import running_broker

@@ -17,7 +17,7 @@ PANELS: Final[Mapping[str, Mapping[str, str]]] = {
         "dev": "dev.dev:dev",
         "init": "identities.init:init",
         "server": "broker.server:server",
-        "service": "broker.service:service",
+        "service": "systemd.service:service",
         "config": "broker.config:group",
         "identity": "identities.identity:group",
         "ca": "identities.ca:group",

@@ -5,10 +5,10 @@ from __future__ import annotations
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
-from ciphermq.cli.broker import systemd
+from ciphermq.cli.systemd import units
 
 if TYPE_CHECKING:
-    from ciphermq.cli.broker.service import UnitMaker
+    from ciphermq.cli.systemd.service import UnitMaker
 
 _METRICS_PORT: Final = 9419
 
@@ -43,7 +43,7 @@ WantedBy=multi-user.target
 def _make_unit(*, name: str, user: str, config: Path | None) -> str:
     path = Path(f"/var/lib/{name}/proxy.toml") if config is None else config.absolute()
     words = [
-        *systemd.executable("ciphermq-proxy", "ciphermq.proxy.main"),
+        *units.executable("ciphermq-proxy", "ciphermq.proxy.main"),
         *("--config", str(path), "--metrics", str(_METRICS_PORT)),
     ]
     return _UNIT.format(

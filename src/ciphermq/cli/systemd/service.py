@@ -14,9 +14,9 @@ from typing import Annotated, Final, Protocol
 import typer
 
 from ciphermq._common.extensions import Seam
-from ciphermq.cli.broker import application_unit, renewal_timer, systemd
 from ciphermq.cli.common.identities import BrokerUrlOption, MountsOption
 from ciphermq.cli.common.options import HomeOption, home_directory
+from ciphermq.cli.systemd import application_unit, renewal_timer, units
 from ciphermq.errors import Unfinished, UsageError
 
 _UNITS: Final = Path("/etc/systemd/system")
@@ -171,7 +171,7 @@ def install(
         if value is not None:
             _check_name(value, option)
 
-    def make_unit(program: str) -> systemd.Unit:
+    def make_unit(program: str) -> units.Unit:
         if program == "broker":
             file = _broker_config(config, home)
             return _broker_unit(file, name or "ciphermq", user or "ciphermq")
@@ -200,12 +200,12 @@ def install(
         files = {f"{name}.service": text, f"{name}.timer": renewal_timer.TIMER}
         steps = _start([f"{name}.timer"])
     else:
-        units = [make_unit(program) for program in programs]
-        files = _unit_files(units)
+        made = [make_unit(program) for program in programs]
+        files = _unit_files(made)
         if not show and name is None and programs[0] not in _OWN_OPTIONS:
-            for target, unit in zip(programs, units, strict=True):
+            for target, unit in zip(programs, made, strict=True):
                 application_unit.check_replaceable(directory / f"{unit.name}.service", target)
-        steps = _steps(units, installs=not show and (now or directory == _UNITS))
+        steps = _steps(made, installs=not show and (now or directory == _UNITS))
     if show:
         print("\n".join(files.values()), end="")
     else:
@@ -229,10 +229,10 @@ def _check_options(programs: Sequence[str], given: set[str]) -> None:
         raise UsageError(f"{wrong[0]} is only for {' or '.join(takers)}")
 
 
-def _unit_files(units: Sequence[systemd.Unit]) -> dict[str, str]:
+def _unit_files(made: Sequence[units.Unit]) -> dict[str, str]:
     """Return the units' texts by the names of their files."""
     files: dict[str, str] = {}
-    for unit in units:
+    for unit in made:
         if (file := f"{unit.name}.service") in files:
             raise UsageError(
                 f"two of these services would get the unit {unit.name}: install each service "
@@ -256,12 +256,12 @@ def _install(files: dict[str, str], directory: Path, steps: Sequence[str], *, no
             _run(step)
 
 
-def _check_reachable(unit: systemd.Unit, opened: Sequence[Path], *, installs: bool) -> None:
+def _check_reachable(unit: units.Unit, opened: Sequence[Path], *, installs: bool) -> None:
     """Raise `UsageError` if the unit's user can't reach the unit's files.
 
     If the unit is only printed or is written elsewhere, just warn: it may be for another machine.
     """
-    if (reason := systemd.unreachable(unit.user, unit.needed, opened=opened)) is None:
+    if (reason := units.unreachable(unit.user, unit.needed, opened=opened)) is None:
         return
     if installs and sys.platform == "linux":
         raise UsageError(reason)
@@ -291,27 +291,27 @@ def _broker_config(config: Path | None, home: Path | None) -> Path:
     return config.absolute()
 
 
-def _proxy_unit(config: Path | None, name: str, user: str) -> systemd.Unit:
+def _proxy_unit(config: Path | None, name: str, user: str) -> units.Unit:
     needed_by = "ciphermq service install proxy"
     make_text = SERVICE_UNITS.get("proxy", needed_by=needed_by, extension="proxy")
     text = make_text(name=name, user=user, config=config)
-    return systemd.Unit(name, text, user, needed=[config.absolute()] if config else [])
+    return units.Unit(name, text, user, needed=[config.absolute()] if config else [])
 
 
-def _broker_unit(config: Path, name: str, user: str) -> systemd.Unit:
+def _broker_unit(config: Path, name: str, user: str) -> units.Unit:
     from ciphermq.server.settings import load_server_settings
 
     settings = load_server_settings(config, secrets=False)
     writable = [config.parent, settings.storage.directory]
     if settings.logging.directory is not None:
         writable.append(settings.logging.directory)
-    words = [*systemd.executable("ciphermq", "ciphermq"), "server", "--config", str(config)]
+    words = [*units.executable("ciphermq", "ciphermq"), "server", "--config", str(config)]
     outermost = _outermost(writable)
     text = _BROKER.format(
         user=user,
         command=systemd.command_line(words),
         protection=systemd.hardening([Path(words[0]), *writable]),
-        writable=" ".join(systemd.quoted(str(path)) for path in outermost),
+        writable=" ".join(units.quoted(str(path)) for path in outermost),
     )
     # The unit's user becomes the owner of the broker's own directories, and of directories that
     # don't exist yet. An existing log directory keeps its owner, because it may be shared, as
@@ -322,7 +322,7 @@ def _broker_unit(config: Path, name: str, user: str) -> systemd.Unit:
     # may run those commands as root. CipherMQ refuses to do that if the broker's user can change
     # the configuration file. So such a file must belong to root.
     guarded = config if settings.secret_commands else None
-    return systemd.Unit(name, text, user, owned=places, needed=places or [config], guarded=guarded)
+    return units.Unit(name, text, user, owned=places, needed=places or [config], guarded=guarded)
 
 
 def _outermost(paths: Iterable[Path]) -> list[Path]:
@@ -341,17 +341,17 @@ def _write(path: Path, text: str) -> None:
         ) from None
 
 
-def _steps(units: Sequence[systemd.Unit], *, installs: bool) -> list[str]:
+def _steps(made: Sequence[units.Unit], *, installs: bool) -> list[str]:
     """Return the shell commands that root runs after the units were written."""
     steps = []
-    for unit in units:
+    for unit in made:
         opened = _directories_to_make_passable(unit)
         _check_reachable(unit, opened, installs=installs)
         steps += _access_steps(unit, opened)
-    return [*dict.fromkeys(steps), *_start([unit.name for unit in units])]
+    return [*dict.fromkeys(steps), *_start([unit.name for unit in made])]
 
 
-def _directories_to_make_passable(unit: systemd.Unit) -> list[Path]:
+def _directories_to_make_passable(unit: units.Unit) -> list[Path]:
     """Return the deployment's directories that need `chmod a+rx`, for the unit's user to enter.
 
     `ciphermq init` makes these directories private. But when one machine runs the broker and the
@@ -366,7 +366,7 @@ def _directories_to_make_passable(unit: systemd.Unit) -> list[Path]:
         for deployment in map(Deployment, path.parents[:2]):
             if os.path.isdir(deployment.ca):  # noqa: PTH112 - `Path.is_dir` can raise
                 found |= {deployment.home, deployment.identities}.intersection(path.parents)
-    closed = [directory for directory in found if not systemd.may_enter(unit.user, directory)]
+    closed = [directory for directory in found if not units.may_enter(unit.user, directory)]
     return list(filter(_has_only_private_entries, sorted(closed)))
 
 
@@ -386,7 +386,7 @@ def _has_only_private_entries(directory: Path) -> bool:
     return True
 
 
-def _access_steps(unit: systemd.Unit, opened: Sequence[Path]) -> list[str]:
+def _access_steps(unit: units.Unit, opened: Sequence[Path]) -> list[str]:
     """Return the commands that create the unit's user, and give that user the unit's files."""
     import pwd
 
@@ -408,5 +408,5 @@ def _access_steps(unit: systemd.Unit, opened: Sequence[Path]) -> list[str]:
     return steps
 
 
-def _start(units: Sequence[str]) -> list[str]:
-    return ["systemctl daemon-reload", f"systemctl enable --now {' '.join(units)}"]
+def _start(names: Sequence[str]) -> list[str]:
+    return ["systemctl daemon-reload", f"systemctl enable --now {' '.join(names)}"]

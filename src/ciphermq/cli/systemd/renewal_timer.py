@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from ciphermq._common import key_service
-from ciphermq.cli.broker import systemd
+from ciphermq.cli.systemd import units
 from ciphermq.errors import PassphraseError, SecretDamaged, UsageError
 
 if TYPE_CHECKING:
@@ -67,7 +67,7 @@ def service_unit(
     url, known_name = broker_of(deployment, url)
     server_name = server_name or known_name
     check_mounts(mounts)
-    words = [*systemd.executable("ciphermq", "ciphermq"), "ca", "renew"]
+    words = [*units.executable("ciphermq", "ciphermq"), "ca", "renew"]
     words += ["--home", str(deployment.home), "--url", url]
     if server_name:
         words += ["--server-name", server_name]
@@ -75,9 +75,9 @@ def service_unit(
     if mounts is not None:
         writable.append(mounts.absolute())
         words += ["--mounts", str(mounts.absolute())]
-    secret, command = "", systemd.command_line(words)
+    secret, command = "", units.command_line(words)
     if deployment.authority().encrypted:
-        secret, option = systemd.passphrase(
+        secret, option = units.passphrase(
             passphrase_file, needed="the timer needs the CA's passphrase"
         )
         command += option
@@ -87,26 +87,26 @@ def service_unit(
             unlock_authority(deployment, passphrase_file)
         elif installs:
             _check_command(deployment)
-    user = user or systemd.owner(deployment.ca)
-    if installs and (reason := systemd.unreachable(user, [each / "*" for each in writable])):
+    user = user or units.owner(deployment.ca)
+    if installs and (reason := units.unreachable(user, [each / "*" for each in writable])):
         raise UsageError(reason)
-    protection = systemd.hardening([Path(words[0]), *writable])
+    protection = units.hardening([Path(words[0]), *writable])
     if "PrivateTmp" not in protection:
         # `ca renew` writes a short-lived key to a temporary directory. This unit has no private
         # /tmp, and can write only to its `writable` directories. So use the CA's directory.
-        secret += systemd.variable("TMPDIR", str(deployment.ca))
+        secret += units.variable("TMPDIR", str(deployment.ca))
     return _SERVICE.format(
         user=user,
         secret=secret,
         command=command,
         protection=protection,
-        writable=" ".join(systemd.quoted(str(path)) for path in writable),
+        writable=" ".join(units.quoted(str(path)) for path in writable),
     )
 
 
 def _check_command(deployment: Deployment) -> None:
     """Open the CA as the unit will: with the passphrase command, ignoring $CIPHERMQ_PASSPHRASE."""
-    setting = systemd.PASSPHRASE_COMMAND
+    setting = units.PASSPHRASE_COMMAND
     passphrase = key_service.fetch_secret(os.environ[setting], setting)
     try:
         deployment.open_authority(passphrase)

@@ -14,8 +14,8 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Final
 
-from ciphermq.cli.broker import systemd
 from ciphermq.cli.common import passphrases
+from ciphermq.cli.systemd import units
 from ciphermq.errors import IdentityNotFound, UsageError
 
 _UNIT: Final = """\
@@ -60,7 +60,7 @@ def make_unit(
     user: str | None,
     url: str | None,
     passphrase_file: Path | None,
-) -> systemd.Unit:
+) -> units.Unit:
     """Return a unit that runs the service `target`, ``MODULE:NAME``, in the current directory.
 
     The identity is the one in ``CIPHERMQ_IDENTITY``, or else has the name of the module's top-level
@@ -87,7 +87,7 @@ def make_unit(
     name = name or _default_name(client)
     user = user or _default_user(directory)
 
-    words = [*systemd.executable("ciphermq", "ciphermq"), "run", target]
+    words = [*units.executable("ciphermq", "ciphermq"), "run", target]
     if url is not None:
         parse_url(url)
         words += ["--url", url]
@@ -107,13 +107,13 @@ def make_unit(
         name=name,
         user=user,
         directory=str(directory).replace("%", "%%"),
-        environment="".join(systemd.variable(key, str(value)) for key, value in variables.items()),
+        environment="".join(units.variable(key, str(value)) for key, value in variables.items()),
         secret=secret,
         command=systemd.command_line(words) + option,
         writable=systemd.quoted(str(owned[-1])),
     )
     _warn_of_user(user, directory, home)
-    return systemd.Unit(name, text, user, owned=owned, needed=[*owned, directory / "*"])
+    return units.Unit(name, text, user, owned=owned, needed=[*owned, directory / "*"])
 
 
 def check_replaceable(file: Path, target: str) -> None:
@@ -127,7 +127,7 @@ def check_replaceable(file: Path, target: str) -> None:
     except OSError:
         return
     command = re.search(r'^ExecStart=.*? run ("[^"]*"|\S+)', text, re.MULTILINE)
-    if command is not None and command[1] != systemd.command_line([target]):
+    if command is not None and command[1] != units.command_line([target]):
         raise UsageError(
             f"{file} already runs {command[1]}. If {target} is another service, set "
             f"CIPHERMQ_IDENTITY to its own identity. To replace the unit, add --name {file.stem}"
@@ -185,7 +185,7 @@ def _default_user(directory: Path) -> str:
             f"a service runs as the owner of its directory, but {directory} belongs to root: name "
             "the application's user with --user"
         )
-    return systemd.owner(directory)
+    return units.owner(directory)
 
 
 def _passphrase(identity: Path, file: Path | None) -> tuple[str, str]:
@@ -199,7 +199,7 @@ def _passphrase(identity: Path, file: Path | None) -> tuple[str, str]:
     if not (identity / WRAPPED).exists():
         return "", ""
     what = f"the private keys in {identity}"
-    found = systemd.passphrase(file, needed=f"the service needs the passphrase of {what}")
+    found = units.passphrase(file, needed=f"the service needs the passphrase of {what}")
     # Test the passphrase now, because otherwise a wrong one would show only in systemd's journal.
     # Skip the test if the identity uses a hardware token, because opening it would also need the
     # PIN.
@@ -212,13 +212,13 @@ def _warn_of_user(user: str, directory: Path, home: Path) -> None:
     from ciphermq.deployment import Deployment
 
     server = Deployment(home).server
-    if user == "ciphermq" or (server.is_dir() and systemd.owner(server) == user):
+    if user == "ciphermq" or (server.is_dir() and units.owner(server) == user):
         print(
             f"warning: {user} is the broker's user too, so the broker could read this service's "
             "keys and messages: give the service another user with --user",
             file=sys.stderr,
         )
-    if not systemd.may_write(user, directory):
+    if not units.may_write(user, directory):
         print(
             f"warning: {user} can't write to {directory}, so the service can't keep a SQLite file "
             f"there. If it needs to, give the directory to {user}",
