@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Final
 
 from ciphermq._common import ownership, system
+from ciphermq._common.hints import shell_words
 from ciphermq.errors import IdentityError, IdentityNotWritten, StoreNotWritten
 
 PRIVATE: Final = 0o600
@@ -263,7 +264,7 @@ def read_private(path: Path, *, limit: int) -> bytes:
                 # Suggest chmod only if the directory is writable. Otherwise the file is probably
                 # mounted into a container, and its mode can't be changed from inside.
                 writable = os.access(path.parent, os.W_OK)
-                how = f"with: chmod 600 {path}" if writable else _MOUNTED_MODE
+                how = f"with: chmod 600 {shell_words(path)}" if writable else _MOUNTED_MODE
                 raise IdentityError(
                     f"{path} can be read by other users (mode "
                     f"{stat.S_IMODE(status.st_mode):04o}), who may know its content. Protect it "

@@ -12,6 +12,7 @@ from typing import Final, NamedTuple
 
 from ciphermq._common import limits
 from ciphermq._common.clock import now_ms
+from ciphermq._common.hints import shell_words
 from ciphermq._common.telemetry import get_logger
 from ciphermq.client.identity.identity import Identity
 from ciphermq.crypto.key_records import KEY_RECORD_WARNING
@@ -30,7 +31,7 @@ _log = get_logger("amqp")
 
 
 def _export_command(name: str) -> str:
-    return f"ciphermq keys export FOLDER --identity {name}"
+    return f"ciphermq keys export FOLDER --identity {shell_words(name)}"
 
 
 class Expiry(NamedTuple):
@@ -163,7 +164,10 @@ class ExpiryWatch:
         name = self._identity.name
         begin_ms, end_ms = dates.validity_ms(self._identity.certificate)
         notice_ms = dates.certificate_notice_ms(begin_ms, end_ms)
-        remedy = f"run `ciphermq identity renew {name}` where the CA is, and copy the files here"
+        remedy = (
+            f"run `ciphermq identity renew {shell_words(name)}` where the CA is, and copy the "
+            "files here"
+        )
         if self._exported:
             remedy += f"; if it receives messages, also run `{_export_command(name)}`"
         title = f"the certificate of {name!r}"

@@ -27,6 +27,7 @@ import msgspec
 
 from ciphermq._common import disk
 from ciphermq._common.decoding import UNDECODABLE
+from ciphermq._common.hints import shell_words
 from ciphermq.client.identity import files
 from ciphermq.client.identity.identity import Identity
 from ciphermq.errors import IdentityError, WaitTimeout
@@ -150,7 +151,8 @@ class GroupLog:
             return msgspec.json.decode(data, type=SigningState)
         except UNDECODABLE as error:
             raise IdentityError(
-                f"{path} is damaged ({error}): remove it, and run `ciphermq groups renew {group}`"
+                f"{path} is damaged ({error}): remove it, and run "
+                f"`ciphermq groups renew {shell_words(group)}`"
             ) from error
 
     def _write_state(self, group: str, state: SigningState) -> None:

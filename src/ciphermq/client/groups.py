@@ -38,6 +38,7 @@ from cryptography.hazmat.primitives.asymmetric.ec import EllipticCurvePublicKey
 
 from ciphermq._common import arguments, limits
 from ciphermq._common.clock import now_ms
+from ciphermq._common.hints import shell_words
 from ciphermq._common.telemetry import get_logger
 from ciphermq._common.threads import in_thread
 from ciphermq.client.context import ClientContext
@@ -639,8 +640,8 @@ class Groups:
                 raise KeyRecordRevoked(
                     f"a revoked certificate has signed the newest record of the group {name!r}. "
                     "Run `ciphermq groups renew` with a new certificate on the copy that signed "
-                    f"it. If a thief did, run `ciphermq groups delete {name}`, which deletes the "
-                    "waiting messages, and create the group again"
+                    f"it. If a thief did, run `ciphermq groups delete {shell_words(name)}`, which "
+                    "deletes the waiting messages, and create the group again"
                 ) from error
         elif found == identity.groups.read(name):
             if state.pending:

@@ -8,6 +8,7 @@ from contextlib import suppress
 from typing import Any, Final
 
 from ciphermq._common.clock import RemoteClock, now_ms
+from ciphermq._common.hints import shell_words
 from ciphermq._common.telemetry import get_logger
 from ciphermq._common.threads import in_thread
 from ciphermq.client.connection.broker_connection import BrokerConnection
@@ -225,7 +226,8 @@ class KeyRegistration:
             name = self._identity.name
             raise IdentityError(
                 f"the key of {name!r} has signed a key record with a version that no clock gives, "
-                f"so that key is stolen: run `ciphermq ca revoke {name} --reason keyCompromise` "
-                "where the CA is, and make new keys"
+                "so that key is stolen: run "
+                f"`ciphermq ca revoke {shell_words(name)} --reason keyCompromise` where the CA "
+                "is, and make new keys"
             )
         return self._identity.make_key_record(now_ms(), after=version)

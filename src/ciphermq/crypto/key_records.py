@@ -18,6 +18,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric import ec
 
 from ciphermq._common import limits
+from ciphermq._common.hints import shell_words
 from ciphermq.crypto.keystore import signatures
 from ciphermq.crypto.keystore.interface import Signer
 from ciphermq.crypto.keystore.keys import key_id
@@ -204,7 +205,7 @@ def check_pin(client: str, key_sha256: bytes, pinned_key_sha256: bytes | None) -
     raise CertificateKeyChanged(
         f"the certificate key of {client!r} changed from {fingerprint(pinned_key_sha256)} to "
         f"{fingerprint(key_sha256)}: nothing was sealed. Ask {client!r} for the new fingerprint, "
-        f"not through the broker, and if it is this one: ciphermq keys trust {client} "
+        f"not through the broker, and if it is this one: ciphermq keys trust {shell_words(client)} "
         f"--fingerprint {key_sha256.hex()}"
     )
 

@@ -19,6 +19,7 @@ from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
 from ciphermq._common import clock, limits
 from ciphermq._common.background import restarting
+from ciphermq._common.hints import shell_words
 from ciphermq._common.telemetry import get_logger
 from ciphermq.crypto.pki import dates, names
 from ciphermq.crypto.pki.dates import CERTIFICATE_WARNING
@@ -342,7 +343,9 @@ class ClientCertificates:
         for client in expiring[:_MAX_NAMED]:
             what, end_ms = f"the certificate of client {client.name}", client.expiry_ms(now_ms) or 0
             said = dates.ending(what, end_ms, CERTIFICATE_WARNING * 1000, now_ms)
-            found.append(f"{said}: run `ciphermq identity renew {client.name}` where the CA is")
+            found.append(
+                f"{said}: run `ciphermq identity renew {shell_words(client.name)}` where the CA is"
+            )
         if (more := len(expiring) - _MAX_NAMED) > 0:
             found.append(
                 f"the certificates of {len(expiring):,} clients expire soon, {more:,} more than "

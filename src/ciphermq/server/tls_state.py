@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shlex
 import ssl
 from contextlib import suppress
 from pathlib import Path
@@ -12,6 +11,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
 
 from ciphermq._common import clock, limits
+from ciphermq._common.hints import shell_words
 from ciphermq.crypto.pki import authority, certificate_file, dates, names, pem
 from ciphermq.crypto.pki.crl import TIMER_STOPPED, RevocationList
 from ciphermq.crypto.pki.names import UNREADABLE
@@ -192,7 +192,7 @@ def _command(name: str, certificate: Path) -> str:
     """
     home = certificate.absolute().parent.parent
     if (home / "ca" / authority.CERTIFICATE).is_file():
-        return f"`ciphermq ca {name} --home {shlex.quote(str(home))}`"
+        return f"`ciphermq ca {name} --home {shell_words(home)}`"
     return f"`ciphermq ca {name}` where the CA is, and put what it makes beside {certificate}"
 
 
@@ -259,7 +259,7 @@ def make_context(files: TlsSection, revocations: Path | None, tls_1_2: bool) -> 
             raise
         raise PassphraseError(
             f"{error}: put it into a file and name that in tls.key_password_path, or decrypt the "
-            f"key with `openssl pkey -in {files.key_path} -out NEW.key`"
+            f"key with `openssl pkey -in {shell_words(files.key_path)} -out NEW.key`"
         ) from error
 
 

@@ -11,6 +11,8 @@ from functools import wraps
 from pathlib import Path
 from typing import Any, TypeVar, cast
 
+from ciphermq._common.hints import shell_words
+
 F = TypeVar("F", bound=Callable[..., Any])
 
 
@@ -58,5 +60,6 @@ class NeverRunHint:
         if not self._has_run and not hasattr(sys, "last_value"):
             sys.stderr.write(
                 f"ciphermq: this program has not run its service {self._name!r}: start it with "
-                f"`ciphermq run {Path(sys.argv[0]).name}`, or call `asyncio.run(service.run())`\n"
+                f"`ciphermq run {shell_words(Path(sys.argv[0]).name)}`, or call "
+                "`asyncio.run(service.run())`\n"
             )

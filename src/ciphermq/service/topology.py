@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import shlex
 from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
 from itertools import combinations, groupby, islice
 from operator import itemgetter
 from typing import Final
 
+from ciphermq._common.hints import shell_words
 from ciphermq._common.patterns import topics_overlap
 from ciphermq._common.telemetry import get_logger
 from ciphermq.client.client import Client
@@ -155,4 +155,4 @@ def _check_overlaps(bindings: list[tuple[str, str, str]], types: Mapping[str, st
 
 
 def _command(verb: str, exchange: str, queue: str, key: str) -> str:
-    return shlex.join(["ciphermq", verb, exchange, queue, *(["--key", key] if key else [])])
+    return shell_words("ciphermq", verb, exchange, queue, *(["--key", key] if key else []))

@@ -29,6 +29,7 @@ from nacl import bindings
 from nacl.exceptions import CryptoError
 
 from ciphermq._common import disk, limits, textfile
+from ciphermq._common.hints import shell_words
 from ciphermq._common.telemetry import get_logger
 from ciphermq.client.identity import files
 from ciphermq.crypto import fips
@@ -75,7 +76,7 @@ class V1Key:
         if mode & _OTHERS:
             _log.warning(
                 f"the private key {path} can be read by other users (mode {mode:04o}); protect it "
-                f"with: chmod 600 {path}"
+                f"with: chmod 600 {shell_words(path)}"
             )
         return key
 

@@ -8,12 +8,12 @@ with a different broker id and the same Outbox id.
 
 from __future__ import annotations
 
-import shlex
 import uuid
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, TypeVar
 
+from ciphermq._common.hints import shell_words
 from ciphermq.cli.broker.peek import read_batches
 from ciphermq.errors import AccessRefused, NotFound, ReceiverFault, Unavailable, UsageError
 
@@ -126,7 +126,7 @@ async def _find_copies(client: Client, dead: str, wanted: str, not_found: NotFou
         from ciphermq.protocol.ids import group_owner
 
         receiver = unread[0]["receivers"][0]
-        reader = shlex.quote(group_owner(receiver) or receiver)
+        reader = shell_words(group_owner(receiver) or receiver)
         raise NotFound(
             f"{not_found}. If an Outbox has printed this id, repeat the command with "
             f"--identity {reader}"

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import base64
-import shlex
 from functools import partial
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
 from ciphermq._common import limits
+from ciphermq._common.hints import shell_words
 from ciphermq.cli.broker.dead_letter_ids import add_message_ids, for_each_copy
 from ciphermq.cli.broker.peek import (
     AllOption,
@@ -146,7 +146,7 @@ def show(
     if total > len(letters):
         print_note(
             f"there are {total - len(letters):,} more: name one by its ID, from "
-            f"`ciphermq dead list {shlex.quote(queue)} --all`"
+            f"`ciphermq dead list {shell_words(queue)} --all`"
         )
     if letters and all(letter["error"] for letter in letters):
         error = letters[0]["error"]

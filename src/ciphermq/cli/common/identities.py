@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import shlex
 from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
@@ -11,6 +10,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from ciphermq._common.clock import now_ms
+from ciphermq._common.hints import shell_words
 from ciphermq.cli.common import passphrases
 from ciphermq.cli.common.options import HOME_VARIABLE, complete_identities
 from ciphermq.errors import IdentityError, UsageError
@@ -183,7 +183,7 @@ def home_option(home: Path | None) -> str:
     """Return ``--home DIR`` for a suggested command, or "" if the command doesn't need it."""
     if home is None or os.environ.get(HOME_VARIABLE) == str(home):
         return ""
-    return f" --home {shlex.quote(str(home))}"
+    return f" --home {shell_words(home)}"
 
 
 def until(entry: dict[str, Any]) -> str:

@@ -6,6 +6,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
+from ciphermq._common.hints import shell_words
 from ciphermq.cli.common.output import printable
 from ciphermq.crypto.pki import dates, names
 from ciphermq.crypto.pki.crl import RevocationList
@@ -74,7 +75,9 @@ def of_identity(path: Path, described: Mapping[str, Any]) -> list[Protection]:
             "key_rotation",
             settings.rotation is not None,
             "sealing keys rotate and are deleted",
-            "not possible on a token" if on_token else f"ciphermq keys schedule -i {settings.name}",
+            "not possible on a token"
+            if on_token
+            else f"ciphermq keys schedule -i {shell_words(settings.name)}",
         ),
         Protection(
             "protected_keys",
@@ -138,7 +141,7 @@ def _of_certificate(
             "short_certificate",
             _days(*dates.validity_ms(certificate)) <= _SHORT_CERTIFICATE_DAYS,
             f"the certificate lasts at most {_SHORT_CERTIFICATE_DAYS} days",
-            f"ciphermq ca enrol {holder} --days 30, then renew the certificate",
+            f"ciphermq ca enrol {shell_words(holder)} --days 30, then renew the certificate",
         ),
         # Only the CA knows whether this particular certificate is set to renew automatically. The
         # CRL shows only whether the CA renews any certificates.
@@ -146,7 +149,7 @@ def _of_certificate(
             "self_renewal",
             any(crl.grace_days is not None for crl in crls),
             "the CA renews enrolled certificates",
-            f"ciphermq ca enrol {holder}",
+            f"ciphermq ca enrol {shell_words(holder)}",
         ),
     ]
 

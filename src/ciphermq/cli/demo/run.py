@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeElapsedColumn
 
+from ciphermq._common.hints import shell_words
 from ciphermq.cli.demo.report import DemoReport, ReportRow
 from ciphermq.errors import Unfinished
 from ciphermq.testing.processes import CommandProcess, TemporaryDeployment, free_port
@@ -92,9 +93,9 @@ def _where_next(keep: Path | None) -> str:
   ciphermq demo --keep DIR              keeps all files of the demo"""
     home = keep / "run" / "deployment"
     return f"""Everything is in {keep}. Try:
-  ciphermq server --home {home} &
-  ciphermq status --home {home} -i admin
-  ciphermq journal stats {home / "server" / "data"}"""
+  ciphermq server --home {shell_words(home)} &
+  ciphermq status --home {shell_words(home)} -i admin
+  ciphermq journal stats {shell_words(home / "server" / "data")}"""
 
 
 class DemoRun:

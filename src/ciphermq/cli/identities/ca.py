@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from ciphermq._common.clock import now_ms
+from ciphermq._common.hints import shell_words
 from ciphermq.cli.common import passphrases
 from ciphermq.cli.common.identities import (
     BrokerUrlOption,
@@ -153,7 +154,7 @@ def sign(
         f"Fingerprint of its key, to compare with its owner:\n  {key_records.fingerprint(digest)}"
     )
     if not plain:
-        print(f"Next, on the machine of {found}:\n  ciphermq identity import {file}")
+        print(f"Next, on the machine of {found}:\n  ciphermq identity import {shell_words(file)}")
         print("Add --key KEY if another program made its key. That program may need --pem instead.")
 
 
@@ -350,7 +351,7 @@ def warnings_of(deployment: Deployment, newest: RevocationList) -> list[str]:
         found.append(said and f"{said}: run `ciphermq ca server`")
     for name, _, certificate in authority.newest_of_all():
         said = dates.certificate_warning(certificate, f"the certificate of {name!r}", now)
-        found.append(said and f"{said}: run `ciphermq identity renew {name}`")
+        found.append(said and f"{said}: run `ciphermq identity renew {shell_words(name)}`")
     return [sentence for sentence in found if sentence]
 
 

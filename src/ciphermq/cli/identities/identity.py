@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shlex
 import sys
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
@@ -10,6 +9,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from ciphermq._common.clock import now_ms
+from ciphermq._common.hints import shell_words
 from ciphermq.cli.common import passphrases, tokens
 from ciphermq.cli.common.identities import (
     BrokerUrlOption,
@@ -106,14 +106,14 @@ def add(
     for entry in made:
         print(f"Made {entry['name']} in {entry['directory']}, {until(entry)}.")
     tokens.print_kept_keys(plan)
-    name = shlex.quote(names[-1])
+    name = shell_words(names[-1])
     at = home_option(home)
     # Say which new identities won't be renewed automatically. If a name was mistyped in `ca enrol`,
     # the user would otherwise find out only when the certificate expires.
     enrolled = authority.enrolment.clients
     if enrolled and (others := [each for each in paths if each not in enrolled]):
         print(f"\nNot renewed automatically: {', '.join(others)}. To change that:")
-        print(f"  ciphermq ca enrol {shlex.join(others)}{at}")
+        print(f"  ciphermq ca enrol {shell_words(*others)}{at}")
     print(f"\nNext:\n  ciphermq receive --identity {name}{at}")
     move = f"export {name}"
     # In production, decryption keys are replaced regularly, and the running client deletes the old

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import shlex
 from pathlib import Path
 from typing import Annotated
 
 import typer
 
 from ciphermq._common.clock import now_ms
+from ciphermq._common.hints import shell_words
 from ciphermq.cli.common import passphrases
 from ciphermq.cli.common.identities import home_option
 from ciphermq.cli.common.options import HOME_VARIABLE, JsonOption
@@ -117,7 +117,7 @@ def init(
     if ca_passphrase is None:
         protection = "its key is NOT ENCRYPTED (--no-passphrase): not for production"
     at = "" if directory == _DEFAULT else home_option(directory)
-    server = "" if directory == _DEFAULT else f" --config {shlex.quote(str(made.config))}"
+    server = "" if directory == _DEFAULT else f" --config {shell_words(made.config)}"
     care = "Only issuing and revoking need it. Keep it offline, and back it up."
     steps = f"""Next:
   ciphermq server{server}
@@ -148,7 +148,7 @@ The CA's fingerprint, which each client's owner can check with you, such as by t
 
 
 def _ca_options(passphrase_file: Path | None, at: str) -> str:
-    return f" --passphrase-file {shlex.quote(str(passphrase_file or 'FILE'))}{at}"
+    return f" --passphrase-file {shell_words(passphrase_file or 'FILE')}{at}"
 
 
 def _one_server_steps(config: Path, passphrase_file: Path | None, at: str) -> str:
@@ -159,11 +159,11 @@ def _one_server_steps(config: Path, passphrase_file: Path | None, at: str) -> st
   1. Make each service's identity:
        ciphermq identity add NAME --no-passphrase{ca}
   2. Start the broker:
-       ciphermq service install --config {shlex.quote(str(config))} --now
+       ciphermq service install --config {shell_words(config)} --now
   3. Start the renewal timer. Without it, no client can connect after {CRL_DAYS} days:
        ciphermq service install renewal{ca} --now
   4. Start each service, in your application's directory:
-       ciphermq service install MODULE --home {shlex.quote(str(config.absolute().parents[1]))} --now
+       ciphermq service install MODULE --home {shell_words(config.absolute().parents[1])} --now
   5. Load the alert rules, and back up the CA and the broker daily."""
 
 

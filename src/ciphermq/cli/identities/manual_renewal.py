@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from ciphermq._common.clock import now_ms
+from ciphermq._common.hints import shell_words
 from ciphermq.cli.common import passphrases
 from ciphermq.cli.common.identities import check_new, open_authority, write_new
 from ciphermq.cli.common.options import HomeOption, JsonOption, complete_identities, home_directory
@@ -82,8 +83,8 @@ def renew(
     if new_key and not _is_here(deployment, names[0]):
         raise UsageError(
             f"the key of {names[0]!r} is not in {deployment.identity(names[0])}: on the machine "
-            f"that has it, run `ciphermq identity request {names[0]} --new-key`, and sign that "
-            "here with `ciphermq ca sign --replace`"
+            f"that has it, run `ciphermq identity request {shell_words(names[0])} --new-key`, and "
+            "sign that here with `ciphermq ca sign --replace`"
         )
     if expiring:
         known = deployment.authority()
@@ -204,9 +205,12 @@ def _print_renewed(done: list[dict[str, Any]], *, new_key: bool) -> None:
         name = each["name"]
         print(f"Renewed {name} until {each['not_after'][:10]}.")
         if each["file"]:
-            print(f"Next, on the machine of {name}:\n  ciphermq identity import {each['file']}")
+            print(
+                f"Next, on the machine of {name}:\n  ciphermq identity import "
+                f"{shell_words(each['file'])}"
+            )
         if new_key:
             print(
                 "Its certificate key is new: clients that know the old one stop sending to it "
-                f"until they run\n  ciphermq keys trust {name}"
+                f"until they run\n  ciphermq keys trust {shell_words(name)}"
             )

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Final
 import typer
 
 from ciphermq._common.clock import now_ms
+from ciphermq._common.hints import shell_words
 from ciphermq._common.limits import DAY
 from ciphermq.cli.common import passphrases
 from ciphermq.cli.common.identities import (
@@ -274,7 +275,8 @@ def warn_of_lapsed(authority: CaDirectory, names: Iterable[str]) -> None:
     if lapsed := [each.name for each in newest if each and each.not_after_ms < before_ms]:
         print(
             "warning: these certificates expired before the grace period, and are not renewed. "
-            f"For those still in use, run `ciphermq identity renew {' '.join(lapsed)} --out DIR`",
+            "For those still in use, run "
+            f"`ciphermq identity renew {shell_words(*lapsed)} --out DIR`",
             file=sys.stderr,
         )
 

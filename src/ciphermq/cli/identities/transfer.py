@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shlex
 import shutil
 import signal
 import sys
@@ -14,6 +13,7 @@ from typing import Annotated
 import typer
 
 from ciphermq._common.clock import now_ms
+from ciphermq._common.hints import shell_words
 from ciphermq.cli.common import passphrases, tokens
 from ciphermq.cli.common.identities import (
     NameArgument,
@@ -87,7 +87,9 @@ def export(
             f"can act as {name}",
             file=sys.stderr,
         )
-    print(f"Wrote {file}. Next, on the other machine:\n  ciphermq identity import {file}")
+    print(
+        f"Wrote {file}. Next, on the other machine:\n  ciphermq identity import {shell_words(file)}"
+    )
 
 
 def mount(
@@ -153,7 +155,7 @@ def mount(
         print_json({"directory": str(directory), "files": written})
         return
     print(f"Wrote {len(written)} files to {directory}, private keys among them. For Kubernetes:")
-    print(f"  kubectl create secret generic NAME --from-file={shlex.quote(str(directory))}")
+    print(f"  kubectl create secret generic NAME --from-file={shell_words(directory)}")
     if state is not None:
         print(f"Moved the sealing keys to {state}: set {STATE_VARIABLE} to that directory.")
 
@@ -267,7 +269,8 @@ def import_(
         if path.exists() and any(path.iterdir()):
             raise UsageError(
                 f"{path} exists, and nothing is overwritten. To renew its certificate alone, "
-                f"import what `ciphermq identity renew {imported.name} --out FILE` writes"
+                f"import what `ciphermq identity renew {shell_words(imported.name)} --out FILE` "
+                "writes"
             )
         with _uninterrupted():
             enrol.import_identity(imported, path, now_ms())
@@ -280,7 +283,7 @@ def import_(
     print(f"Imported {what}{imported.name} in {path}, {until(entry)}; its broker is {entry['url']}")
     print("It trusts the CA with this fingerprint. Compare it with `ciphermq ca status`:")
     print(f"  {fingerprint(ca_digest)}")
-    print(f"Next:\n  ciphermq receive --identity {shlex.quote(str(to or imported.name))}")
+    print(f"Next:\n  ciphermq receive --identity {shell_words(to or imported.name)}")
 
 
 def request(
@@ -360,8 +363,8 @@ def request(
         f"{spell(digest)}"
     )
     print("Next, where the CA is (the file holds no secret):")
-    print(f"  ciphermq ca sign {file}\nand then, here, with what that wrote:")
-    print(f"  ciphermq identity import {name}.signed")
+    print(f"  ciphermq ca sign {shell_words(file)}\nand then, here, with what that wrote:")
+    print(f"  ciphermq identity import {shell_words(name)}.signed")
 
 
 def _identity_directory(name: str, home: Path | None, *, required: bool) -> Path:

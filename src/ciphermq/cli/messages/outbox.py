@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from ciphermq._common import limits
+from ciphermq._common.hints import shell_words
 from ciphermq.cli.common.connection_options import ConnectionOptions, with_access
 from ciphermq.cli.common.options import JsonOption, YesOption, confirm
 from ciphermq.cli.common.output import (
@@ -163,8 +164,8 @@ def status(
         resends = store_of(outbox).read(lost_messages.unfinished())
     for name, since_ms in sorted(resends.items()):
         print_note(
-            f"`ciphermq outbox resend --to {name}` has not finished. If it was interrupted, run: "
-            + hints.resend(name, since_ms)
+            f"`ciphermq outbox resend --to {shell_words(name)}` has not finished. If it was "
+            "interrupted, run: " + hints.resend(name, since_ms)
         )
     said = f"{found.waiting:,} waiting, {found.owed:,} without a receipt, {found.failed:,} failed"
     if found.waiting or found.owed:

@@ -7,8 +7,9 @@ message and one receiver wherever the command allows that.
 from __future__ import annotations
 
 import os
-import shlex
 from typing import TYPE_CHECKING
+
+from ciphermq._common.hints import shell_words
 
 if TYPE_CHECKING:
     from ciphermq.client.outbox.recovery.cancelling import SentCopy
@@ -31,7 +32,7 @@ class OutboxHints:
         """Prepare commands for `database`, the file or address that the operator has typed."""
         self.login_note = ""
         """A note on how to supply the database's password, if the printed commands omit it."""
-        self._database = shlex.quote(database)
+        self._database = shell_words(database)
         if is_postgres:
             self._hide_password(database)
 
@@ -45,7 +46,7 @@ class OutboxHints:
         if variable := next(filter(str.isidentifier, sorted(names)), None):
             self._database = f'"${variable}"'
         else:
-            self._database = shlex.quote(public)
+            self._database = shell_words(public)
             self.login_note = (
                 "these commands leave out the database's password: put it into PGPASSWORD or "
                 "~/.pgpass, or export the whole address as DATABASE_URL"
@@ -53,7 +54,7 @@ class OutboxHints:
 
     def outbox(self, command: str, *words: str) -> str:
         """Return a ``ciphermq outbox`` command for this Outbox."""
-        return " ".join(["ciphermq outbox", command, self._database, *map(shlex.quote, words)])
+        return " ".join(["ciphermq outbox", command, self._database, *map(shell_words, words)])
 
     def resend(self, to: str, since_ms: int) -> str:
         """Return the command that finishes an interrupted resend."""
@@ -120,4 +121,4 @@ def _dead(command: str, queue: str, receivers: tuple[str, ...], *words: str) -> 
     # instead, which the command accepts too.
     if queue.startswith("-"):
         queue = DEAD_PREFIX + queue
-    return shlex.join(["ciphermq", "dead", command, queue, *words, "--identity", reader])
+    return shell_words("ciphermq", "dead", command, queue, *words, "--identity", reader)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import fcntl
 import os
-import shlex
 import signal
 import sys
 from collections.abc import AsyncIterator, Iterator
@@ -25,6 +24,7 @@ from typing import TYPE_CHECKING, Final, TextIO
 
 from ciphermq._common import limits
 from ciphermq._common.background import restarting
+from ciphermq._common.hints import shell_words
 from ciphermq._common.threads import in_thread
 from ciphermq.cli.common.connecting import connected
 from ciphermq.cli.common.connection_options import ConnectionOptions
@@ -286,7 +286,7 @@ class _ReceiveRun:
     def _warn_of_refused(self, receiver: Receiver, queue: str) -> None:
         if (new := receiver.refused - self._refused) > 0:
             self._refused = receiver.refused
-            listing = printable(f"ciphermq dead list {shlex.quote(queue)}")
+            listing = printable(f"ciphermq dead list {shell_words(queue)}")
             print(
                 f"ciphermq: warning: {new} of the messages in {printable(queue)!r} failed "
                 f"verification or were not accepted; `{listing}` shows why",

@@ -31,6 +31,7 @@ from typing import Final, TypeVar
 from cryptography import x509
 
 from ciphermq._common import clock, disk, limits, textfile
+from ciphermq._common.hints import shell_words
 from ciphermq.client.identity import files
 from ciphermq.client.identity.mounted_trust import MountedTrust
 from ciphermq.client.identity.trust import TrustFile
@@ -394,7 +395,7 @@ class IdentityDirectory:
         if (self.path / files.TLS_CERTIFICATE).exists():
             own[f"the certificate of {name!r} for TLS"] = self.certificate(files.TLS_CERTIFICATE)
         return [
-            f"{warning}: have its CA renew it (`ciphermq identity renew {name}`)"
+            f"{warning}: have its CA renew it (`ciphermq identity renew {shell_words(name)}`)"
             for title, each in own.items()
             if (warning := dates.certificate_warning(each, title, now_ms))
         ]

@@ -18,6 +18,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding
 
 from ciphermq._common import clock, limits
+from ciphermq._common.hints import shell_words
 from ciphermq._common.telemetry import get_logger
 from ciphermq.client.identity import files
 from ciphermq.client.identity.directory import IdentityDirectory, store_crl
@@ -344,8 +345,8 @@ class Identity:
                 raise ClockWrong(
                     f"{self._title} is valid from {dates.to_text(begin_ms)}, when it was made, but "
                     f"this machine's clock says {dates.to_text(now_ms)}. The clock is probably "
-                    f"wrong: set it. If it is right, run `ciphermq identity renew {self.name}` "
-                    "where the CA is"
+                    "wrong: set it. If it is right, run "
+                    f"`ciphermq identity renew {shell_words(self.name)}` where the CA is"
                 ) from error
             raise CertificateError(
                 f"{error}, by this machine's clock. If the clock is right, {self._renewal}"
@@ -642,11 +643,11 @@ class Identity:
         if self.verifier.renews:
             return (
                 "run `ciphermq ca renew --recover` on the CA's machine, or `ciphermq identity "
-                f"renew {self.name}` if it is not enrolled or its grace period is over"
+                f"renew {shell_words(self.name)}` if it is not enrolled or its grace period is over"
             )
         return (
-            f"renew it with `ciphermq identity renew {self.name}` on the CA's machine, or have "
-            "it signed again with `ciphermq identity request`"
+            f"renew it with `ciphermq identity renew {shell_words(self.name)}` on the CA's "
+            "machine, or have it signed again with `ciphermq identity request`"
         )
 
     def _record_end(self, now_ms: int) -> int:

@@ -7,6 +7,7 @@ from collections.abc import Iterable, Iterator
 from pathlib import Path
 
 from ciphermq._common import disk, textfile
+from ciphermq._common.hints import shell_words
 from ciphermq._common.telemetry import get_logger
 from ciphermq.client.identity.files import SETTINGS, IdentitySettings
 from ciphermq.errors import (
@@ -60,7 +61,7 @@ def find(selector: str | None, home: Path) -> Path:
 def _how_to_make(selector: str, home: Path) -> str:
     if not ids.is_client_id(selector):
         return ""
-    add = f"`ciphermq identity add {selector}`"
+    add = f"`ciphermq identity add {shell_words(selector)}`"
     if home.is_dir():
         return f". To make it, run {add}"
     return (

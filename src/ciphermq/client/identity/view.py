@@ -8,6 +8,7 @@ from typing import Any
 
 from cryptography.hazmat.primitives.asymmetric import ec
 
+from ciphermq._common.hints import shell_words
 from ciphermq.client.identity import files, sealing_keys
 from ciphermq.client.identity.directory import IdentityDirectory
 from ciphermq.client.identity.files import IdentitySettings
@@ -94,7 +95,7 @@ def _record_warning(record: KeyRecord, name: str, now_ms: int) -> str | None:
     warning = dates.ending(f"the key record of {name!r}", record.not_after_ms, notice_ms, now_ms)
     return warning and (
         f"{warning}: no client can send to it then. Receive with it, or run `ciphermq keys renew "
-        f"--identity {name}`"
+        f"--identity {shell_words(name)}`"
     )
 
 

@@ -12,6 +12,7 @@ from hashlib import sha256
 from typing import TypeVar
 
 from ciphermq._common.clock import now_ms
+from ciphermq._common.hints import shell_words
 from ciphermq._common.threads import in_thread
 from ciphermq.client.context import ClientContext
 from ciphermq.crypto.group_records import VerifiedGroup
@@ -79,7 +80,8 @@ async def group_record(
     """
     owner = group.partition("/")[0]
     unknown = (
-        f"there is no group {group!r}: {owner!r} can make it with `ciphermq groups create {group}`"
+        f"there is no group {group!r}: {owner!r} can make it with "
+        f"`ciphermq groups create {shell_words(group)}`"
     )
     accept = partial(context.identity.accept_group, ended=ended)
     fetch = partial(

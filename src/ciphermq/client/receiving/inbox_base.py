@@ -6,7 +6,6 @@ This module decides which messages are duplicates, and which messages a transact
 from __future__ import annotations
 
 import inspect
-import shlex
 from abc import ABC, abstractmethod
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -15,6 +14,7 @@ from itertools import islice
 from typing import Any, Final, TypeVar
 
 from ciphermq._common import clock, limits
+from ciphermq._common.hints import shell_words
 from ciphermq._common.telemetry import get_logger
 from ciphermq.client.receiving.acks import AckFlusher, BatchAcks, BatchKey, DeliveryInfo
 from ciphermq.client.receiving.messages import Batch, Message
@@ -440,7 +440,7 @@ def too_old(origin: DeliveryInfo, before_ms: int, place: str) -> BatchTooOld | N
         return None
     advice = ""
     if before_ms > clock.now_ms():
-        redrive = f"ciphermq dead redrive {shlex.quote(_delivering_queue(origin))}"
+        redrive = f"ciphermq dead redrive {shell_words(_delivering_queue(origin))}"
         advice = f". The clocks were ahead: begin a new Inbox, and run `{redrive}`"
     return BatchTooOld(
         f"the batch was made on {dates.to_text(made)}, and {place} keeps nothing from that time "
@@ -465,7 +465,7 @@ def refusal(origin: DeliveryInfo, bits: Bitmap, error: BatchError) -> Settlement
         named = [ids.message_id(origin.batch_id, index) for index in indices]
         # The log suggests a command that cancels these messages at their sender. That command needs
         # `--to`, or it would cancel them for their other receivers too.
-        remedy = _TOO_OLD_REMEDY.format(shlex.join(["--to", origin.receiver, *named]))
+        remedy = _TOO_OLD_REMEDY.format(shell_words("--to", origin.receiver, *named))
         advice = {"sender": origin.sender, "message": named[0], "remedy": remedy}
     _log.warning(
         "the inbox refuses a batch, which becomes a dead letter",

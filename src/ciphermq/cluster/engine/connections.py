@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import logging
 import random
-import shlex
 import ssl
 from collections import deque
 from collections.abc import Mapping
@@ -18,6 +17,7 @@ import msgspec
 from aiormq import AMQPError, Channel, ChannelInvalidStateError
 from pamqp.exceptions import PAMQPException
 
+from ciphermq._common.hints import shell_words
 from ciphermq.cluster.engine.node_connection import HEARTBEAT, READ_TIMEOUT, NodeConnection
 from ciphermq.errors import ClusterError, Unavailable
 from ciphermq.transport.address import HostPort, format_address
@@ -137,7 +137,7 @@ class ClusterConnection:
     def lacks_permission(self, error: BaseException) -> ClusterError:
         """Return the error that explains how to grant the RabbitMQ user the missing permissions."""
         user, vhost = self._options.user, self._options.vhost
-        command = shlex.join(["rabbitmqctl", "set_permissions", "-p", vhost, user, *[".*"] * 3])
+        command = shell_words("rabbitmqctl", "set_permissions", "-p", vhost, user, *[".*"] * 3)
         return ClusterError(
             f"the user {user!r} needs all permissions in RabbitMQ's virtual host {vhost!r}: run "
             f"`{command}` ({error})"

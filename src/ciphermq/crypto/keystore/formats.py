@@ -7,7 +7,6 @@ them out in other formats. Given such a file, OpenSSL only reports that it found
 from __future__ import annotations
 
 import re
-import shlex
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
@@ -17,6 +16,7 @@ from cryptography.exceptions import UnsupportedAlgorithm
 from cryptography.hazmat.primitives import serialization
 
 from ciphermq._common import limits, textfile
+from ciphermq._common.hints import shell_words
 
 _HEAD: Final = re.compile(rb"\x30(?:[\x00-\x7f]|\x81.|\x82..|\x83...|\x80)", re.DOTALL)
 _PFX: Final = b"\x02\x01\x03"
@@ -40,7 +40,7 @@ def explain(path: Path) -> str:
     if found is None:
         return ""
     what, command = found
-    return f": it is {what}, and PEM is needed: {command.format(shlex.quote(str(path)))}"
+    return f": it is {what}, and PEM is needed: {command.format(shell_words(path))}"
 
 
 def is_behind_another(certificate: Path, key: Path, passphrase: str | None) -> bool:

@@ -19,6 +19,7 @@ from typing import Final
 import msgspec
 import uvloop
 
+from ciphermq._common.hints import shell_words
 from ciphermq.errors import CipherMQError, MoveRefused, MoveStopped, TransportError, UsageError
 from ciphermq.proxy.migration import arguments, progress
 from ciphermq.proxy.migration.arguments import ManagementLogin
@@ -144,7 +145,8 @@ class _Command:
             return not known.back if self._args.back else bool(to == known.source.name)
         raise MoveRefused(
             f"Vhost {known.vhost!r} is on its way from {known.source} to {known.target}: say "
-            f"--to {known.target.name} to finish that, or --to {known.source.name} to undo it"
+            f"--to {shell_words(known.target.name)} to finish that, or --to "
+            f"{shell_words(known.source.name)} to undo it"
         )
 
     async def _begin_next(self, known: MoveRecord | None, logins: list[ManagementLogin]) -> None:
@@ -373,7 +375,8 @@ def _print_refused(mover: Mover) -> None:
             print(f"{count:,} messages of queue {queue!r} are still at {broker}", file=sys.stderr)
     print(
         f"{mover.record.home} refuses them: too large (max_message_size), or their queue is full. "
-        f"Change that and repeat the move with --to {mover.record.home.name} to move them",
+        f"Change that and repeat the move with --to {shell_words(mover.record.home.name)} to move "
+        "them",
         file=sys.stderr,
     )
 

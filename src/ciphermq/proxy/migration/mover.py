@@ -23,6 +23,7 @@ import time
 from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any, Literal
 
+from ciphermq._common.hints import shell_words
 from ciphermq.errors import CipherMQError, MoveError, MoveRefused, MoveStopped
 from ciphermq.proxy.ctl import quote
 from ciphermq.proxy.migration import limits
@@ -238,7 +239,7 @@ class Mover:
 
     @property
     def _undo(self) -> str:
-        return f"--to {self.record.source.name}" if self.record.back else "--back"
+        return shell_words("--to", self.record.source.name) if self.record.back else "--back"
 
     # --- the steps ------------------------------------------------------------------------------
 

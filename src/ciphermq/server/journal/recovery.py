@@ -27,6 +27,7 @@ from typing import Final
 import msgspec
 
 from ciphermq._common import clock
+from ciphermq._common.hints import shell_words
 from ciphermq.errors import JournalDamaged
 from ciphermq.server.journal.bounds import BoundsFile
 from ciphermq.server.journal.disk import Files, write_all
@@ -110,8 +111,8 @@ def damaged(directory: Path, gap: Gap) -> JournalDamaged:
     return JournalDamaged(
         f"{gap.path}: damaged at offset {gap.start}: {gap.reason}. The disk or another program "
         "changed the journal; this start changed nothing. Put the file back, restore a backup, or "
-        f"accept the loss with `ciphermq journal repair {directory}`, which keeps everything "
-        "undamaged, and the damaged files"
+        f"accept the loss with `ciphermq journal repair {shell_words(directory)}`, which keeps "
+        "everything undamaged, and the damaged files"
     )
 
 

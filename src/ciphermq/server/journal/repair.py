@@ -26,6 +26,7 @@ from typing import Final
 
 import msgspec
 
+from ciphermq._common.hints import shell_words
 from ciphermq.errors import JournalDamaged, JournalError, JournalFull
 from ciphermq.server.journal.bounds import BoundsFile
 from ciphermq.server.journal.disk import NO_SPACE, Files, OsFiles, write_all
@@ -74,7 +75,7 @@ def check_repaired(files: Files, directory: Path) -> None:
     if _unfinished(files, directory) is not None:
         raise JournalDamaged(
             f"{directory}: a repair of this journal was interrupted. Run `ciphermq journal repair "
-            f"{directory}` again: it goes on where it stopped"
+            f"{shell_words(directory)}` again: it goes on where it stopped"
         )
 
 

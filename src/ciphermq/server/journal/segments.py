@@ -15,6 +15,7 @@ from typing import Final, NamedTuple
 
 import msgspec
 
+from ciphermq._common.hints import shell_words
 from ciphermq.errors import JournalInUse, PayloadDamaged, SegmentDropped
 from ciphermq.server.journal.checksum import crc32
 from ciphermq.server.journal.disk import Buffer, Files, write_all
@@ -204,7 +205,7 @@ class Readers:
         return PayloadDamaged(
             f"{path}: the payload of {location.length} bytes at offset {location.offset} {what}. "
             "The disk lost or changed it; `ciphermq journal verify "
-            f"{self._directory}` lists all such places"
+            f"{shell_words(self._directory)}` lists all such places"
         )
 
     @contextlib.contextmanager

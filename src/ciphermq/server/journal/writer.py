@@ -24,6 +24,7 @@ from queue import SimpleQueue
 from typing import Final
 
 from ciphermq._common import clock, limits, threads
+from ciphermq._common.hints import shell_words
 from ciphermq._common.telemetry import Histogram
 from ciphermq.errors import CipherMQError, JournalError, JournalFailed, JournalFull
 from ciphermq.server.journal.bounds import FILE_SIZE, Bounds, BoundsFile
@@ -504,8 +505,8 @@ def _size(entry: JournalEntry) -> int:
 def _deleted(path: Path) -> JournalFailed:
     return JournalFailed(
         f"{path} was deleted while the broker ran, and the messages in it are lost. Restore a "
-        f"backup, or accept the loss with `ciphermq journal repair {path.parent}`. If all of the "
-        "data directory is gone, use `ciphermq journal start-empty`"
+        f"backup, or accept the loss with `ciphermq journal repair {shell_words(path.parent)}`. "
+        "If all of the data directory is gone, use `ciphermq journal start-empty`"
     )
 
 

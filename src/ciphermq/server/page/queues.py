@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import shlex
 from collections.abc import Awaitable, Mapping
 from operator import attrgetter
 from typing import Any, Final, TypeVar
 
 from msgspec.structs import replace
 
+from ciphermq._common.hints import shell_words
 from ciphermq._common.http.paging import TableField, page_number, paged_table
 from ciphermq._common.http.site import History
 from ciphermq._common.http.views import (
@@ -207,7 +207,7 @@ class QueueViews:
                 row += [why.queue, why.reason, why.detail, why.at_ms] if why else [None] * 4
             rows.append(row)
         # A cluster's waiting batches are in RabbitMQ, where this page can't list them.
-        elsewhere = f"`ciphermq peek {shlex.quote(name)} --all` lists them."
+        elsewhere = f"`ciphermq peek {shell_words(name)} --all` lists them."
         return Table(
             "The oldest batches",
             [replace(column, sortable=False) for column in columns],

@@ -22,6 +22,7 @@ from pydantic_settings import SettingsError
 from ciphermq._common import textfile
 from ciphermq._common.decoding import UNDECODABLE
 from ciphermq._common.extensions import Seam
+from ciphermq._common.hints import shell_words
 from ciphermq._common.installed import missing_extension
 from ciphermq.errors import ConfigError
 from ciphermq.server.settings.catalog import DatabaseSection
@@ -129,7 +130,8 @@ def _check_commands(values: dict[str, Any], path: Path, text: str) -> None:
     if not trusted:
         raise ConfigError(
             f"{path}: {commands[0]} names a command, and another user can change the file: give "
-            f"it to root (chown root {path}) or to this user, and run: chmod go-w {path}"
+            f"it to root (chown root {shell_words(path)}) or to this user, and run: chmod go-w "
+            f"{shell_words(path)}"
         )
 
 

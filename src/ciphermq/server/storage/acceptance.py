@@ -9,6 +9,7 @@ from itertools import count
 from pathlib import Path
 
 from ciphermq._common import disk
+from ciphermq._common.hints import shell_words
 from ciphermq.errors import CatalogError, JournalInUse, UsageError
 from ciphermq.server.catalog.at_rest import AtRestKey
 from ciphermq.server.catalog.identity import POSTGRES
@@ -108,7 +109,8 @@ def start_empty(storage: BrokerStorage) -> NameList:
     if not storage.is_empty():
         raise UsageError(
             f"{storage.directory} has data, and this command deletes nothing. To go on without "
-            f"what is lost, run `ciphermq journal repair {storage.config or storage.directory}`"
+            "what is lost, run "
+            f"`ciphermq journal repair {shell_words(storage.config or storage.directory)}`"
         )
     if storage.settings is None or storage.config is None:
         raise UsageError(f"{storage.directory} belongs to no configuration: name the config.toml")

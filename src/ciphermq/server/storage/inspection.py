@@ -12,6 +12,7 @@ from enum import Enum, auto
 from pathlib import Path
 from typing import NamedTuple
 
+from ciphermq._common.hints import shell_words
 from ciphermq._common.telemetry import get_logger
 from ciphermq.errors import CatalogError, CipherMQError, ConfigError, JournalDamaged
 from ciphermq.server.catalog.at_rest import AtRestKey
@@ -96,12 +97,12 @@ class BrokerStorage(NamedTuple):
                 f"{details}. Mount its volume, or restore a backup: move the server's directory "
                 "aside, run `ciphermq restore BACKUP` with that directory's name, and copy the "
                 "present crl.pem into it. To go on without any of the "
-                f"former messages and keys, run `ciphermq journal start-empty {where}`"
+                f"former messages and keys, run `ciphermq journal start-empty {shell_words(where)}`"
             )
         kind = JournalDamaged if parts & {LostPart.JOURNAL, LostPart.MARKER} else CatalogError
         return kind(
             f"{details}. Put the right one back, restore a backup, or accept the loss with "
-            f"`ciphermq journal repair {where}`"
+            f"`ciphermq journal repair {shell_words(where)}`"
         )
 
 

@@ -12,6 +12,7 @@ from contextlib import asynccontextmanager
 from typing import Final
 
 from ciphermq._common.background import restarting
+from ciphermq._common.hints import shell_words
 from ciphermq._common.telemetry import get_logger
 from ciphermq.client.client import Client
 from ciphermq.client.connection.backoff import Backoff
@@ -78,9 +79,10 @@ class GroupKeyWatch:
                 _log.warning(f"the service waits for the key of {self._group}", reason=reason)
 
     def _advice(self) -> str:
-        as_owner = f"--identity {ids.group_owner(self._group)}"
+        as_owner = f"--identity {shell_words(ids.group_owner(self._group))}"
         return (
-            f"the group's owner has not given it the key: run `ciphermq groups renew {self._group} "
-            f"{as_owner}` there. If the service has a new certificate key, first run `ciphermq "
-            f"keys trust {self._member} {as_owner}`"
+            "the group's owner has not given it the key: run "
+            f"`ciphermq groups renew {shell_words(self._group)} {as_owner}` there. If the service "
+            "has a new certificate key, first run "
+            f"`ciphermq keys trust {shell_words(self._member)} {as_owner}`"
         )

@@ -11,6 +11,7 @@ from collections.abc import Iterable
 from datetime import UTC, datetime
 from pathlib import Path
 
+from ciphermq._common.hints import shell_words
 from ciphermq.client.identity.files import V1IdentitySettings
 from ciphermq.client.identity.v1_reader import V1ReaderLoader
 from ciphermq.crypto.keystore.interface import Opener
@@ -51,7 +52,7 @@ class V1Reader:
         if not path.exists():
             raise IdentityError(
                 f"[one_x] is enabled, and its private key {path} is missing: make one with "
-                f"`ciphermq keys make --out {path.parent}`"
+                f"`ciphermq keys make --out {shell_words(path.parent)}`"
             )
         key = V1Key.load(path)
         # The 1.x key must differ from the keys for this version's batches, so that opening one kind

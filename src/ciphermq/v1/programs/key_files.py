@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from ciphermq._common import disk
+from ciphermq._common.hints import shell_words
 from ciphermq.errors import IdentityError, PinnedKeyChanged
 from ciphermq.v1 import keys
 from ciphermq.v1.client_settings import Generation
@@ -42,7 +43,7 @@ def find_own_key(base: Path, given: Path | None) -> OwnKey:
     places = ", ".join(str(base / place / PRIVATE_FILE) for place in _PLACES)
     raise IdentityError(
         f"there is no private key; it was looked for in {places}. Name it with --key, or make "
-        f"a pair with `ciphermq keys make --out {base / _PLACES[0]}`"
+        f"a pair with `ciphermq keys make --out {shell_words(base / _PLACES[0])}`"
     )
 
 

@@ -8,7 +8,6 @@ Rows are encrypted with symmetric *data keys*, which are stored in the database 
 from __future__ import annotations
 
 import os
-import shlex
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -16,6 +15,7 @@ from typing import Any, Final, NamedTuple
 
 from ciphermq._common import clock, limits
 from ciphermq._common.clock import now_ms
+from ciphermq._common.hints import shell_words
 from ciphermq._common.telemetry import get_logger
 from ciphermq.client.database.index_hints import first_rows
 from ciphermq.client.database.operations import Operation, Sql, query
@@ -275,7 +275,7 @@ class RowReader:
             return False
         self._database.write(foreign_rows.mark_unsent(key_id))
         if not self.skipped:
-            identity = shlex.quote(str(self._identity.path))
+            identity = shell_words(self._identity.path)
             _log.warning(
                 "the relay skips rows of another identity or deployment",
                 outbox=self._database.place,
@@ -294,7 +294,7 @@ class RowReader:
         """
         place = self._database.place
         if os.path.isfile(place):  # noqa: PTH113 - this never raises
-            return shlex.quote(str(Path(place).absolute()))
+            return shell_words(Path(place).absolute())
         return '"$DATABASE_URL"'
 
     def _plaintext(self, row: StoredRow, *, has_keys: bool = True) -> bytes:
