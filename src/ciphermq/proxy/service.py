@@ -49,8 +49,8 @@ def _make_unit(*, name: str, user: str, config: Path | None) -> str:
     return _UNIT.format(
         user=user,
         name=name,
-        command=systemd.command_line(words),
-        protection=systemd.hardening([Path(words[0]), path]),
+        command=units.command_line(words),
+        protection=units.hardening([Path(words[0]), path]),
     )
 
 

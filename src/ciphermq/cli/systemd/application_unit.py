@@ -109,8 +109,8 @@ def make_unit(
         directory=str(directory).replace("%", "%%"),
         environment="".join(units.variable(key, str(value)) for key, value in variables.items()),
         secret=secret,
-        command=systemd.command_line(words) + option,
-        writable=systemd.quoted(str(owned[-1])),
+        command=units.command_line(words) + option,
+        writable=units.quoted(str(owned[-1])),
     )
     _warn_of_user(user, directory, home)
     return units.Unit(name, text, user, owned=owned, needed=[*owned, directory / "*"])

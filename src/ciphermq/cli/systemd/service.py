@@ -14,6 +14,7 @@ from typing import Annotated, Final, Protocol
 import typer
 
 from ciphermq._common.extensions import Seam
+from ciphermq._common.hints import shell_words
 from ciphermq.cli.common.identities import BrokerUrlOption, MountsOption
 from ciphermq.cli.common.options import HomeOption, home_directory
 from ciphermq.cli.systemd import application_unit, renewal_timer, units
@@ -287,7 +288,7 @@ def _broker_config(config: Path | None, home: Path | None) -> Path:
 
     if config is None:
         example = Deployment(home_directory(home or Path("/etc/ciphermq"))).config
-        raise UsageError(f"name the broker's configuration: --config {shlex.quote(str(example))}")
+        raise UsageError(f"name the broker's configuration: --config {shell_words(example)}")
     return config.absolute()
 
 
@@ -309,8 +310,8 @@ def _broker_unit(config: Path, name: str, user: str) -> units.Unit:
     outermost = _outermost(writable)
     text = _BROKER.format(
         user=user,
-        command=systemd.command_line(words),
-        protection=systemd.hardening([Path(words[0]), *writable]),
+        command=units.command_line(words),
+        protection=units.hardening([Path(words[0]), *writable]),
         writable=" ".join(units.quoted(str(path)) for path in outermost),
     )
     # The unit's user becomes the owner of the broker's own directories, and of directories that
@@ -396,14 +397,14 @@ def _access_steps(unit: units.Unit, opened: Sequence[Path]) -> list[str]:
     except KeyError:
         steps.append(f"useradd --system --shell /usr/sbin/nologin {user}")
     if opened:
-        steps.append(f"chmod a+rx {shlex.join(map(str, opened))}")
+        steps.append(f"chmod a+rx {shell_words(*opened)}")
     if new := [str(path) for path in unit.owned if not path.exists()]:
         # systemd doesn't create these directories.
-        steps.append(f"install -d -m 700 -o {user} {shlex.join(new)}")
+        steps.append(f"install -d -m 700 -o {user} {shell_words(*new)}")
     if old := [str(path) for path in unit.owned if path.exists()]:
-        steps.append(f"chown -R {user}: {shlex.join(old)}")
+        steps.append(f"chown -R {user}: {shell_words(*old)}")
     if unit.guarded is not None:
-        guarded = shlex.quote(str(unit.guarded))
+        guarded = shell_words(unit.guarded)
         steps += [f"chown root {guarded}", f"chmod 640 {guarded}"]
     return steps
 
