@@ -21,6 +21,7 @@ from typing import Any, Final, TypeVar, cast
 from ciphermq._common import arguments
 from ciphermq._common.quantities import Seconds
 from ciphermq._common.signals import stopping_on_signals
+from ciphermq._common.telemetry.logger import keeping_loggers_enabled
 from ciphermq.client.connecting import connect
 from ciphermq.client.environment import load_identity
 from ciphermq.client.identity.identity import Identity
@@ -590,7 +591,8 @@ class Service:
         )
         self._runner = ServiceRunner(database, defined, self._on_start, connecting, self._remember)
         try:
-            yield self._runner
+            with keeping_loggers_enabled():
+                yield self._runner
         finally:
             self._runner = None
 

@@ -17,8 +17,8 @@ import logging
 import re
 import sys
 import traceback
-from collections.abc import Mapping
-from contextlib import suppress
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager, suppress
 from typing import Any, Final
 
 from ciphermq._common.escaping import printable
@@ -32,6 +32,9 @@ _LONGEST_ID: Final = 32
 _LONGEST_TEXT: Final = 2000
 _CALLER: Final = 3
 """The `stacklevel` that makes a record name the code that called `Logger`, not this module."""
+
+_enabling_blocks: set[object] = set()
+"""An object for each open `keeping_loggers_enabled` block."""
 
 
 class Logger:
@@ -67,10 +70,12 @@ class Logger:
         self._log(logging.ERROR, event, {"exc_info": True, **fields})
 
     def isEnabledFor(self, level: int) -> bool:  # noqa: N802 - as the standard library spells it
+        if self._logger.disabled and _enabling_blocks:
+            self._logger.disabled = False
         return self._logger.isEnabledFor(level)
 
     def _log(self, level: int, event: str, fields: dict[str, Any]) -> None:
-        if not self._logger.isEnabledFor(level):
+        if not self.isEnabledFor(level):
             return
         error = fields.pop("exc_info", None)
         if isinstance(error, bool):
@@ -108,6 +113,22 @@ class Logger:
 def get_logger(area: str, **fields: Any) -> Logger:
     """Return the logger ``ciphermq.<area>``, which adds `fields` to every event."""
     return Logger(logging.getLogger(f"{ROOT}.{area}"), fields)
+
+
+@contextmanager
+def keeping_loggers_enabled() -> Iterator[None]:
+    """Enable each of CipherMQ's loggers again when it is used during the block.
+
+    `fileConfig` and `dictConfig` disable all existing loggers by default, and Alembic's stock
+    env.py calls `fileConfig`. An application may migrate at any time, so enabling the loggers once
+    would not be enough. Levels, filters and handlers stay as the application has set them.
+    """
+    block = object()
+    _enabling_blocks.add(block)
+    try:
+        yield
+    finally:
+        _enabling_blocks.remove(block)
 
 
 def clean(key: str, value: Any) -> Any:

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 from ciphermq._common.telemetry.formats import ConsoleFormatter
-from ciphermq._common.telemetry.logger import ROOT, get_logger
+from ciphermq._common.telemetry.logger import ROOT, get_logger, keeping_loggers_enabled
 
 
 @contextmanager
@@ -20,35 +20,39 @@ def logging_to_stderr() -> Iterator[None]:
     def is_not_printed(record: logging.LogRecord) -> bool:
         # This is checked for each record, because an application may set up its logging at any
         # time.
-        others = {*logger.handlers, *(logging.root.handlers if logger.propagate else ())}
-        streams = [_stream_of(each, record) for each in others - {handler}]
+        streams = [_stream_of(each, record) for each in _handlers_of(record) if each is not handler]
         return sys.stderr not in streams and sys.stdout not in streams
 
-    _enable_loggers()
     former = logger.level
-    logger.setLevel(former or logging.INFO)
+    # A command logs from INFO, unless the application has chosen a level. WARNING on the root
+    # logger is no such choice, because it is Python's default.
+    if not former and logging.root.level in (logging.INFO, logging.WARNING):
+        logger.setLevel(logging.INFO)
     handler.addFilter(is_not_printed)
     logger.addHandler(handler)
     try:
-        yield
+        with keeping_loggers_enabled():
+            yield
     finally:
         logger.removeHandler(handler)
         logger.setLevel(former)
 
 
 @contextmanager
-def showing_application_log() -> Iterator[None]:
+def showing_application_log(*, keeps_level: bool = False) -> Iterator[None]:
     """Print what an application logs at INFO and above, unless it sets up logging itself.
 
     This uses `logging.lastResort`, because a handler on the root logger would make the
-    application's `logging.basicConfig` do nothing.
+    application's `logging.basicConfig` do nothing. Set `keeps_level` if the application has
+    already chosen the root logger's level.
     """
     # Output to a pipe is buffered, so the lines of `print` could otherwise appear hours later.
     if isinstance(sys.stdout, io.TextIOWrapper):
         sys.stdout.reconfigure(line_buffering=True)
     former = logging.lastResort, logging.root.level
     logging.lastResort = _console()
-    logging.root.setLevel(logging.INFO)
+    if logging.root.level == logging.WARNING and not keeps_level:
+        logging.root.setLevel(logging.INFO)
     try:
         yield
     finally:
@@ -61,12 +65,12 @@ def log_service_failure(error: Exception) -> None:
 
     The command prints the error itself.
     """
-    _enable_loggers()
     logger = logging.getLogger(ROOT)
     handler = logging.NullHandler()  # without any handler, the record would be printed
     logger.addHandler(handler)
     try:
-        get_logger("client").error("the service has failed", exc_info=error)
+        with keeping_loggers_enabled():
+            get_logger("client").error("the service has failed", exc_info=error)
     finally:
         logger.removeHandler(handler)
 
@@ -84,11 +88,12 @@ def _stream_of(handler: logging.Handler, record: logging.LogRecord) -> object:
     return getattr(console, "file", None)
 
 
-def _enable_loggers() -> None:
-    """Re-enable CipherMQ's loggers, which an application's `dictConfig` disables by default."""
-    for name, each in list(logging.root.manager.loggerDict.items()):
-        if name.partition(".")[0] == ROOT and isinstance(each, logging.Logger):
-            each.disabled = False
+def _handlers_of(record: logging.LogRecord) -> Iterator[logging.Handler]:
+    """Yield the handlers to which the record's logger and its ancestors pass `record`."""
+    logger: logging.Logger | None = logging.getLogger(record.name)
+    while logger is not None:
+        yield from logger.handlers
+        logger = logger.parent if logger.propagate else None
 
 
 def _console() -> logging.Handler:
