@@ -11,8 +11,10 @@ from typing import Final
 
 from ciphermq._common.telemetry import get_logger
 
-VERSION_TABLE: Final = "alembic_version"
-"""The table that shows that Alembic manages a database."""
+VERSION_COLUMN: Final = "version_num"
+"""The column that shows that Alembic manages a database. An application can choose the name and the
+schema of Alembic's version table, but not the name of its column.
+"""
 
 _FIRST_WITH_PLUGINS: Final = (1, 18)
 

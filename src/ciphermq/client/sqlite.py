@@ -269,14 +269,17 @@ class SqliteStore:
                     f"the {self._name} in {self.place} was written by a newer CipherMQ (version "
                     f"{version} of its tables; this one knows {len(schema)}): upgrade CipherMQ"
                 )
-            is_beside_alembic = not version and self._has_table(old_alembic.VERSION_TABLE)
-            if is_beside_alembic and old_alembic.is_installed():
+            if not version and self._is_managed_by_alembic() and old_alembic.is_installed():
                 old_alembic.warn_once()
             for script in schema[version:]:
                 for statement in script.split(";"):
                     self.run(statement)
             self.run(f"DELETE FROM {table}")  # noqa: S608 - a name of our own
             self.run(f"INSERT INTO {table} VALUES (?)", (len(schema),))  # noqa: S608
+
+    def _is_managed_by_alembic(self) -> bool:
+        query = "SELECT 1 FROM sqlite_master WHERE type = 'table' AND sql GLOB ?"
+        return bool(self.ask(query, (f"*[^a-z_]{old_alembic.VERSION_COLUMN}[^a-z_]*",)))
 
     def _has_table(self, table: str) -> bool:
         query = "SELECT 1 FROM sqlite_master WHERE type = 'table' AND name = ?"

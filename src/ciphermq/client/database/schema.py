@@ -268,6 +268,6 @@ class TableSet:
 
 def _warn_of_old_alembic() -> Operation[None]:
     if old_alembic.is_installed():
-        query = "SELECT 1 WHERE to_regclass($1::text) IS NOT NULL"
-        if (yield Sql(query, old_alembic.VERSION_TABLE)):
+        query = "SELECT 1 FROM pg_catalog.pg_attribute WHERE attname = $1::text LIMIT 1"
+        if (yield Sql(query, old_alembic.VERSION_COLUMN)):
             old_alembic.warn_once()
