@@ -71,8 +71,8 @@ TOPICS = (
     Topic(
         "api-service.md",
         "Service",
-        "A [service](../guides/service.md) handles each message exactly once, in a transaction of "
-        "its database.",
+        "A [service](../services/service.md) handles each message exactly once, in a transaction "
+        "of its database.",
         ("Service",),
     ),
     Topic(
@@ -96,8 +96,8 @@ TOPICS = (
     Topic(
         "api-outbox.md",
         "Outbox",
-        "An [Outbox](outbox.md) stores messages in the sender's own transaction, and its relay "
-        "publishes them.",
+        "An [Outbox](../client/outbox-inbox.md) stores messages in the sender's own transaction, "
+        "and its relay publishes them.",
         (
             "Outbox",
             "PostgresOutbox",
@@ -111,8 +111,9 @@ TOPICS = (
     Topic(
         "api-inbox.md",
         "Inbox and receipts",
-        "An [Inbox](inbox.md) deduplicates messages in the receiver's own transaction, and a "
-        "[receipt](receipts.md) tells the sender of each outcome.",
+        "An [Inbox](../client/outbox-inbox.md) deduplicates messages in the receiver's own "
+        "transaction, and a [receipt](../start/guarantees.md#confirms-acks-and-receipts) tells "
+        "the sender of each outcome.",
         ("Inbox", "PostgresInbox", "Rejected", "Receipts", "verify_receipt", "DeliveryProof"),
     ),
     Topic(

@@ -42,7 +42,7 @@ FRAMEWORKS = (
     "sqlalchemy",
 )
 
-POSTGRES = (14, 18)  # as docs/reference/postgresql.md says; Django refuses older ones
+POSTGRES = (14, 18)  # as docs/services/postgresql.md says; Django refuses older ones
 DATABASE_TESTS = (
     "tests/client/database",
     "tests/client/test_postgres_inbox.py",

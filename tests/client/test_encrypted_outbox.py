@@ -38,7 +38,7 @@ from support.clients import Join
 from support.databases import Database, url_of
 from support.deployment import Deployment
 from support.outboxes import AnyOutbox, MakeOutbox, Worker, make_outbox
-from support.pages import DOCS, blocks
+from support.pages import blocks
 from support.postgres import Standby, database_link, pgbouncer
 from support.softhsm import PIN, make_softhsm
 from support.waiting import until_async
@@ -294,7 +294,7 @@ async def test_many_routes_are_not_listed_for_each_commit_and_can_be_deleted(
     assert len(listed) == 80
     sent.append((stored.add(b"waits"), b"waits"))
     stored.outbox.cancel(stored.add(b"fails", queue="work"))
-    (script,) = blocks(DOCS / "reference/outbox.md", "sql", "Many destinations")
+    (script,) = blocks("client/outbox-inbox", "sql", "Many destinations")
     for statement in re.findall(r"[^;]+(?=;)", script):
         stored.sql(statement)
     assert stored.sql("SELECT count(*) FROM @route") == [(2,)]

@@ -14,11 +14,11 @@ import pytest
 from ciphermq import PostgresInbox, PostgresOutbox
 from ciphermq.testing import TemporaryBroker
 from support.databases import Database, django_settings
-from support.pages import DOCS, blocks, programs
+from support.pages import blocks, programs
 
 pytestmark = pytest.mark.extended
 
-SETTINGS, OUTBOX = blocks(DOCS / "guides/django-outbox.md", "python", "Set it up")
+SETTINGS, OUTBOX = blocks("client/outbox-inbox", "python", "In Django")
 (TESTS,) = programs("django-tests")
 
 MORE_TESTS = """

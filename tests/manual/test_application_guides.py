@@ -16,11 +16,14 @@ import ciphermq
 from ciphermq.testing import TemporaryBroker
 from ciphermq.testing.processes import free_port
 from support.databases import Database
-from support.pages import DOCS, commands, programs
+from support.pages import commands, programs
 from support.postgres import PASSWORD, USER, Postgres, required_binaries
 from support.terminals import Terminals
 
 pytestmark = pytest.mark.extended
+
+OUTBOX_INBOX = "client/outbox-inbox"
+OUTBOX_RUNBOOK = "runbooks/outbox"
 
 PAYMENTS = """
 class UnknownCard(Exception): ...
@@ -111,10 +114,10 @@ def test_accept_senders(terminals: Terminals, broker: TemporaryBroker, admin: An
 
 
 def test_retries(terminals: Terminals, admin: Any, sender: Any) -> None:
-    show, redrive, update = commands("retries")
+    show, redrive, update = commands("services/failures")
     terminals.run(update.replace("5", "1"))
     terminals.save("payments.py", PAYMENTS)
-    terminals.save("billing.py", "\n".join(programs("retries")))
+    terminals.save("billing.py", "\n".join(programs("services/failures")))
     for card in ("outage", "unknown", "bug"):
         sender.send(card)
     billing = terminals.start("ciphermq run billing:service").shows("charged outage")
@@ -193,7 +196,9 @@ def test_large_files(terminals: Terminals, steps: Any, tmp_path: Path) -> None:
 
 
 def test_delay(terminals: Terminals, admin: Any) -> None:
-    for step in programs("delay") + commands("delay"):
+    for step in programs("reference/messaging", heading="Delays") + commands(
+        "reference/messaging", "Delays"
+    ):
         terminals.run(step)
     assert admin.queue_info("billing")["messages_delayed"] == 4
 
@@ -211,40 +216,38 @@ def test_tracing(terminals: Terminals, sender: Any) -> None:
 
 
 def test_outbox_and_inbox(terminals: Terminals) -> None:
-    with_service, with_client = programs("outbox")
-    order, run = commands("outbox")
-    terminals.start(*programs("inbox"))
-    terminals.run(with_client)
+    terminals.start(*programs(OUTBOX_INBOX, heading="Receive with an Inbox"))
+    terminals.run(*programs(OUTBOX_INBOX, heading="Send with an Outbox"))
     assert terminals.rows("billing.db", "invoices") == [("milk",)]
-    terminals.save("shop.py", with_service)
-    terminals.run(order)
-    terminals.start(run).until(lambda: len(terminals.rows("billing.db", "invoices")) == 2)
     assert terminals.rows("billing.db", "invoices") == terminals.rows("shop.db", "orders")
 
 
 def closed_except_for_orders_and_receipts() -> dict[str, Any]:
-    (receipts,) = tomllib.loads(*programs("missing-receipts", "toml"))["access"]["rules"]
+    (receipts,) = tomllib.loads(*programs(OUTBOX_RUNBOOK, "toml", "Receipts are blocked"))[
+        "access"
+    ]["rules"]
     orders = {"clients": ["shop"], "actions": ["publish"], "objects": ["queue:billing"]}
     return {"access": {"default_exchange": "closed", "rules": [orders, receipts]}}
 
 
 @pytest.mark.parametrize("settings", [closed_except_for_orders_and_receipts()])
 def test_receipts(terminals: Terminals) -> None:
-    terminals.start(*programs("inbox"))
-    assert terminals.run(*programs("exactly-once")) == "done\n"
-    assert terminals.run(*programs("proof-of-delivery")) == "signed by billing\n"
-    for command in commands("missing-receipts"):
+    terminals.start(*programs(OUTBOX_INBOX, heading="Receive with an Inbox"))
+    (proof,) = programs(OUTBOX_INBOX, heading="Prove that a message was delivered")
+    printed = terminals.run(proof + "print(outbox.state(message_id).status)")
+    assert printed == "signed by billing\ndone\n"
+    for command in commands(OUTBOX_RUNBOOK, "Find the cause"):
         terminals.run(command)
-    (defaults,) = programs(DOCS / "reference/receipts.md")
+    (defaults,) = programs(OUTBOX_RUNBOOK, heading="Settings")
     terminals.run(f"import ciphermq\n{defaults}assert policy == ciphermq.Receipts()")
 
 
 def test_relay(terminals: Terminals, broker: TemporaryBroker, admin: Any, tmp_path: Path) -> None:
     with ciphermq.Outbox(tmp_path / "shop.db", identity=broker.identity("shop")) as outbox:
         outbox.add("tea", to="billing")
-    relay, *others = commands("relay")
+    (relay,) = commands(OUTBOX_INBOX, "Run a relay")
     terminals.start(relay).until(lambda: length(admin, "billing") == 1)
-    for command in others:
+    for command in commands(OUTBOX_RUNBOOK, "Failed messages"):
         terminals.run(command)
 
 
@@ -262,9 +265,9 @@ def test_gaps(terminals: Terminals, admin: Any, sender: Any) -> None:
 
 def test_postgresql_with_migrations(terminals: Terminals, database: Database) -> None:
     database.execute("CREATE TABLE orders (item text); CREATE TABLE invoices (item text)")
-    for command in commands("postgresql-migrations"):
+    for command in commands("services/postgresql", "Create the tables in your own migrations"):
         database.execute(terminals.run(command.partition(" > ")[0]))
-    billing, shop = programs("postgresql")
+    billing, shop = programs(OUTBOX_INBOX, heading="In PostgreSQL")
     terminals.start(billing, DATABASE_URL=database.url)
     terminals.run(shop, DATABASE_URL=database.url)
     assert database.rows("SELECT * FROM orders, invoices") == [("2 chairs", "2 chairs")]
@@ -273,7 +276,7 @@ def test_postgresql_with_migrations(terminals: Terminals, database: Database) ->
 def test_workers_outlast_a_kill_and_their_database(
     terminals: Terminals, admin: Any, sender: Any
 ) -> None:
-    terminals.save("billing.py", *programs("workers"))
+    terminals.save("billing.py", *programs("services/workers", heading="Run workers"))
     items = [f"{number:03}" for number in range(200)]
     with Postgres(required_binaries()) as postgres:
 
@@ -283,7 +286,9 @@ def test_workers_outlast_a_kill_and_their_database(
 
         url = f"postgresql://{USER}:{quote(PASSWORD, safe='')}@127.0.0.1:{postgres.port}/postgres"
         first, second = (
-            terminals.start(*commands("workers"), DATABASE_URL=url).shows("the service is ready")
+            terminals.start(
+                *commands("services/workers", heading="Run workers"), DATABASE_URL=url
+            ).shows("the service is ready")
             for _ in range(2)
         )
         sender.send_many(items[:100])

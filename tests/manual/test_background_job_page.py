@@ -15,7 +15,8 @@ from support.terminals import Terminals
 
 pytestmark = pytest.mark.extended
 
-SQLALCHEMY_JOBS, FASTAPI_ROUTE, DJANGO_JOBS = programs("background-job")
+SQLALCHEMY_JOBS, FASTAPI_ROUTE = programs("services/jobs", heading="With SQLAlchemy and FastAPI")
+(DJANGO_JOBS,) = programs("services/jobs", heading="With Django")
 
 MAIL = """
 import pathlib, time

@@ -74,7 +74,7 @@ def test_each_upper_bound_has_a_reason() -> None:
 
 def test_the_manual_names_the_tested_versions_of_postgresql() -> None:
     oldest, newest = versions.POSTGRES
-    page = versions.ROOT / "docs/reference/postgresql.md"
+    page = versions.ROOT / "docs/services/postgresql.md"
     assert f"PostgreSQL {oldest} to {newest}" in page.read_text()
 
 

@@ -108,7 +108,7 @@ def as_table(text):
 
 
 def test_every_printed_rule_has_a_test_here():
-    assert set(PRINTED) == {"access.md", "celery.md", "missing-receipts.md", "exchanges.md"}
+    assert set(PRINTED) == {"access.md", "celery.md", "outbox.md", "exchanges.md"}
 
 
 def test_the_rule_for_subscribers(pair, caplog):
@@ -161,7 +161,7 @@ def test_the_rule_for_receipts(pair, caplog, source):
         return [each for each in caplog.messages if each.startswith("access refused client=bill")]
 
     until(refusals, "the refused receipt")
-    rule = PRINTED["missing-receipts.md"] if source == "guide" else as_table(refusals()[0])
+    rule = PRINTED["outbox.md"] if source == "guide" else as_table(refusals()[0])
     both.apply(CLOSED + rule)
     both.deliver()
     assert "take rights" not in caplog.text
@@ -170,7 +170,7 @@ def test_the_rule_for_receipts(pair, caplog, source):
 
 
 def test_the_suggested_rule_for_replies(pair):
-    both = pair(CLOSED + PRINTED["missing-receipts.md"])
+    both = pair(CLOSED + PRINTED["outbox.md"])
     both.start()
 
     def reply_to_a_new_client():
@@ -180,7 +180,7 @@ def test_the_suggested_rule_for_replies(pair):
 
     with pytest.raises(AccessRefused) as refused:
         reply_to_a_new_client()
-    both.apply(CLOSED + PRINTED["missing-receipts.md"] + as_table(str(refused.value)))
+    both.apply(CLOSED + PRINTED["outbox.md"] + as_table(str(refused.value)))
     reply_to_a_new_client()
     both.check_work()
 

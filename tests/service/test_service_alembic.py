@@ -110,7 +110,10 @@ def test_the_guides_filter_works_without_the_plugin(engine, run_service):
 
     options = {}
     names = {"context": SimpleNamespace(configure=options.update)}
-    exec(*programs("postgresql-migrations"), names | {"connection": 0, "target_metadata": 0})
+    exec(
+        *programs("services/postgresql", heading="Alembic"),
+        names | {"connection": 0, "target_metadata": 0},
+    )
     assert changes(engine, MetaData(), include_name=options["include_name"], **without) == []
 
 

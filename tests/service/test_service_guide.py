@@ -1,27 +1,44 @@
 """The guide's code runs, and its own test passes."""
 
-import re
+import os
+import subprocess
 import sys
-from pathlib import Path
 from types import ModuleType
 
+from support.pages import programs
 from support.services import invoices, place
+from support.waiting import until
 
-GUIDE = Path(__file__).resolve().parents[2] / "docs" / "guides" / "service.md"
+PAGE = "services/service"
+(BILLING,) = programs(PAGE, heading="Handle messages")
+
+
+def test_the_guides_test_passes_in_an_empty_project(tmp_path):
+    (tmp_path / "billing.py").write_text(BILLING)
+    (tmp_path / "test_billing.py").write_text(*programs(PAGE, heading="Test it"))
+    environment = {name: value for name, value in os.environ.items() if "PYTEST" not in name}
+    command = [sys.executable, "-m", "pytest", "--basetemp", "temporary"]
+    done = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True)
+    assert "1 passed" in done.stdout, done.stdout + done.stderr
 
 
 def test_the_guide(tmp_path, broker, monkeypatch):
     monkeypatch.setitem(sys.modules, "guide", guide := ModuleType("guide"))
-    exec("".join(re.findall(r"(?s)```python\n(.*?)```", GUIDE.read_text())), vars(guide))
-    guide.test_an_order_is_billed(broker, tmp_path)
+    senders = programs(PAGE, heading="Send from any transaction", subsections=True)
+    exec("".join([BILLING, *senders]), vars(guide))
+    broker.run(guide.service, database=tmp_path / "billing.db")
+    broker.connect_sync("shop").sender("billing").send('{"id": 1}')
     guide.remind(1)
     broker.wait_until_idle()
     texts = {each.text for each in broker.connect_sync("shop").fetch(messages=9)}
     assert texts == {'{"invoice":1}', '{"reminder":1}'}
+    guide.remind_later(2)
+    admin = broker.connect_sync("admin")
+    until(lambda: admin.queue_info("shop")["messages_delayed"] == 1)
 
 
 def test_the_guide_to_batches(file, broker, shop):
-    (code,) = re.findall(r"(?s)```python\n(.*?)```", GUIDE.with_name("batch.md").read_text())
+    (code,) = programs("services/transactions", heading="Work off a backlog faster")
     exec(code, names := {})
     broker.run(names["service"], database=file)
     place(shop, *range(70))

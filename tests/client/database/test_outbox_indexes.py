@@ -16,7 +16,7 @@ from support.postgres import PASSWORD
 
 pytestmark = pytest.mark.extended
 
-PAGE = Path(__file__).resolve().parents[3] / "docs/reference/postgresql.md"
+PAGE = Path(__file__).resolve().parents[3] / "docs/services/postgresql.md"
 OLD = ["ciphermq_outbox_failed_by_id", "ciphermq_outbox_waiting_by_id"]
 NEW = ["ciphermq_outbox_failed_by_copy", "ciphermq_outbox_waiting_by_copy"]
 ADD = """

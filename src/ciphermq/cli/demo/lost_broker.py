@@ -125,7 +125,7 @@ def _where_next(keep: Path | None) -> str:
     if keep is not None:
         return f"The logs of all processes are in {keep / 'run'}."
     return """Where to look next:
-  docs/guides/exactly-once.md             says why nothing was lost, and has the code
+  docs/start/guarantees.md                says why nothing was lost
   docs/guides/start-empty.md              says what an operator does after such a loss
   ciphermq demo --lose-broker --keep DIR  keeps the logs, and SQLite's databases"""
 

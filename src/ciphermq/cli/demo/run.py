@@ -89,7 +89,7 @@ def _where_next(keep: Path | None) -> str:
     if keep is None:
         return """Where to look next:
   docs/guides/getting-started.md        makes a queue of your own in ten minutes
-  docs/concepts/exactly-once.md         says why nothing was lost
+  docs/start/guarantees.md              says why nothing was lost
   ciphermq demo --keep DIR              keeps all files of the demo"""
     home = keep / "run" / "deployment"
     return f"""Everything is in {keep}. Try:
