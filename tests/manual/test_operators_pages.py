@@ -16,15 +16,16 @@ from ciphermq.cli.main import run
 from ciphermq.crypto.pki.dates import DAY_MS
 from ciphermq.errors import CertificateKeyChanged, CipherMQError
 from ciphermq.testing.processes import CommandProcess
+from support import pages
 from support.background import background_broker
 from support.deployment import Deployment, make_deployment, now_ms
-from support.pages import DOCS, ROOT
+from support.pages import ROOT
 
 pytestmark = pytest.mark.extended
 
 
-def commands(page: str) -> list[str]:
-    found = re.findall(r"^\$ (.*)$", (DOCS / f"guides/{page}.md").read_text(), re.MULTILINE)
+def commands(page: str, heading: str | None = None) -> list[str]:
+    found = pages.commands(page, heading, subsections=True)
     assert found
     return found
 
@@ -116,12 +117,12 @@ def test_a_queue_works_after_a_purge_new_limits_and_a_pause(deployment: Deployme
         send("purged")
         do(*commands("disk-full"))
         send("kept")
-        do(*commands("queue-limits"), *commands("stuck-queue"))
+        do(*commands("queue-limits"), *commands("runbooks/queues", "Why is my queue stuck?"))
         assert receive() == "kept"
 
 
 def test_the_causes_of_a_stuck_queue_are_in_the_brokers_words() -> None:
-    page = (DOCS / "guides/stuck-queue.md").read_text()
+    page = pages.section("runbooks/queues", "Why is my queue stuck?")
     causes = re.findall(r"^\| (.*?) \|", page, re.MULTILINE)[2:]
     source = "".join(path.read_text() for path in (ROOT / "src/ciphermq/server").rglob("*.py"))
     assert causes
@@ -129,7 +130,9 @@ def test_the_causes_of_a_stuck_queue_are_in_the_brokers_words() -> None:
 
 
 def test_dead_letters(deployment: Deployment, capsys: pytest.CaptureFixture[str]) -> None:
-    listing, redrive_all, show, peek, redrive, drop, purge = commands("dead-letters")
+    listing, redrive_all, show, peek, redrive, drop, purge = commands(
+        "runbooks/queues", "Dead letters"
+    )
     with serving(deployment):
         first, second, _ = send("tea", "milk", "sugar")
         with sync.connect(identity="billing") as billing, billing.receiver(limit=3) as messages:

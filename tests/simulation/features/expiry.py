@@ -24,7 +24,7 @@ from simulation.senders import OutboxSender
 
 _EXPIRED: Final = excuse(
     a_confirmed_message_is_not_lost,
-    "docs/reference/dead-letters.md",
+    "docs/runbooks/queues.md",
     "the time to live of the queue or the sender passed",
 )
 _LATE_MS: Final = 1000

@@ -20,7 +20,7 @@ from simulation.runtime.process import current
 _QUEUE: Final = RECEIVERS[0]
 _SET_ASIDE: Final = excuse(
     order_holds_for_one_sender_queue_and_consumer,
-    "docs/reference/dead-letters.md",
+    "docs/runbooks/queues.md",
     "The poison message is dead-lettered",
 )
 _CRASHING_FAULTS: Final = frozenset({"kill-client", "cancel-client", "cut", "half-open", "stall"})
