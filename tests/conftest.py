@@ -30,6 +30,7 @@ from support.released import (
     release_b3,
     release_b4,
     release_b5,
+    release_b6,
 )
 from support.shortcuts import cached_key_derivation, cheap_http_clients
 from support.shuffle import shuffled
@@ -49,6 +50,7 @@ __all__ = [
     "release_b3",
     "release_b4",
     "release_b5",
+    "release_b6",
     "virtual_time",
 ]
 

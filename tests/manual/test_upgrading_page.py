@@ -19,7 +19,7 @@ from ciphermq.server.journal import format as journal_format
 from support.pages import DOCS, ROOT, section
 from support.released import RELEASES
 
-PAGE = DOCS / "guides/upgrading.md"
+PAGE = DOCS / "operations/upgrading.md"
 FORMATS = DOCS / "internals/stored-formats.md"
 
 
@@ -58,8 +58,9 @@ def test_the_package_is_built_with_the_version_that_it_reports() -> None:
 
 
 def test_other_written_pages_name_no_old_release() -> None:
-    generated = {*DOCS.glob("reference/*.md")} - {DOCS / "reference/speed.md"}
-    pages = {*ROOT.glob("*.md"), *DOCS.rglob("*.md")} - generated - {PAGE, FORMATS}
+    # The reference is generated from docstrings, and names the version of each measurement.
+    exempt = {*DOCS.glob("reference/*.md"), PAGE, PAGE.with_name("older-releases.md"), FORMATS}
+    pages = {*ROOT.glob("*.md"), *DOCS.rglob("*.md")} - exempt
     rows = re.findall(r"^\| (\S+) \| `([0-9a-f]{7})", section(PAGE, "Releases"), re.MULTILINE)
     names = [name for row in rows for name in row]
     assert names

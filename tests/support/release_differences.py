@@ -18,42 +18,7 @@ from types import ModuleType
 
 import pytest
 
-INTENDED: dict[str, list[str]] = {
-    "`sent` lists no send in an open `atomic` block, unless `use` declares that block the test's": [
-        "test_an_inline_broker_stays_inside_the_tests_transaction[django*]",
-    ],
-    "the async `Relay` has the internal `run_without_signals`, which needs no blocking twin": [
-        "test_every_name_is_there[Relay-Relay]",
-    ],
-    "`outbox status` prints the whole `outbox resend` command, in place of its name": [
-        "test_a_staged_key_waits_for_any_resend_to_its_receiver[*]",
-    ],
-    "`remember` counts from when a message was handled, so a new entry is never forgotten": [
-        "test_a_message_that_is_forgotten_while_a_second_worker_has_it_has_one_effect[*]",
-        "test_a_late_ack_does_not_make_the_rest_of_a_forgotten_batch_new",
-        "test_new_batches_are_taken_after_all_clocks_were_ahead*",
-        "test_old_messages_are_forgotten_and_then_refused*",
-        "test_a_receiver_commits_the_time_of_forgetting_before_it_deletes*",
-        "test_a_prune_deletes_no_entry_that_a_waiting_worker_needs[*]",
-        "test_refusals_of_the_receiver_and_of_its_inbox",
-        "test_a_running_replica_without_remember_refuses_what_another_has_pruned[*]",
-        "test_a_replica_of_b4_refuses_what_was_pruned[*]",
-        "test_pruning_waits_for_an_old_snapshot_and_outlasts_a_failure[*]",
-    ],
-    "a `TlsReq` that closes before its answer has come ends its session at the router": [
-        "test_a_req_that_closes_frees_its_session",
-    ],
-    "`close(60)` waits for acknowledgements, and this router receives only afterwards": [
-        "test_a_child_waits_for_the_queue_of_a_closed_socket[*]",
-    ],
-    "the advice names the queue to redrive, and this test's stand-in for a delivery has none": [
-        "test_an_inbox_that_has_forgotten_the_future_says_how_to_recover[-1]",
-    ],
-    "Alembic's autogenerate no longer drops CipherMQ's tables without `include_name`": [
-        "test_flasks_session_is_the_handlers_in_any_context[*]",
-        "test_service_sessions.py::test_the_guide",
-    ],
-}
+INTENDED: dict[str, list[str]] = {}
 """By reason, the names of tests, with their file if another test has the same name. `*` stands for
 any text. A release empties this list."""
 

@@ -24,7 +24,8 @@ RELEASE_B2 = "9ee9632b"
 RELEASE_B3 = "7b3e1344"
 RELEASE_B4 = "1db0860c"
 RELEASE_B5 = "c6398302"
-RELEASES = (RELEASED, RELEASE_B1, RELEASE_B2, RELEASE_B3, RELEASE_B4, RELEASE_B5)
+RELEASE_B6 = "4e128eeb"
+RELEASES = (RELEASED, RELEASE_B1, RELEASE_B2, RELEASE_B3, RELEASE_B4, RELEASE_B5, RELEASE_B6)
 TODAY = Path(__file__).resolve().parents[2] / "src"
 
 
@@ -94,6 +95,12 @@ def release_b4(tmp_path_factory: pytest.TempPathFactory) -> Path:
 def release_b5(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """2.0.0b5."""
     return source_of(RELEASE_B5, tmp_path_factory)
+
+
+@pytest.fixture(scope="session")
+def release_b6(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """2.0.0b6."""
+    return source_of(RELEASE_B6, tmp_path_factory)
 
 
 @pytest.fixture(scope="session", params=RELEASES)
