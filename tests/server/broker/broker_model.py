@@ -26,10 +26,14 @@ class Message:
     """The delivery in which it is unacked."""
     until_ms: int = 0
     """Back-off."""
+    keeps_place: bool = False
+    """Whether the message returns to its old place after its back-off."""
+    behind: int | None = None
+    """For a due retry, the last record whose messages are delivered before the retry."""
 
     @property
     def ready(self) -> bool:
-        return self.tag is None and not self.until_ms
+        return self.tag is None and not self.until_ms and self.behind is None
 
 
 @dataclass(eq=False)
@@ -79,6 +83,7 @@ class Model:
             group.recovered = True
             for message in group.messages.values():
                 message.tag, message.until_ms, message.deliveries = None, 0, message.attempts
+                message.behind, message.keeps_place = None, False
 
     # --- looking ------------------------------------------------------------------------------
 
@@ -97,6 +102,7 @@ class Model:
 
     def next_out(self, name: str, now: int, *, v1: bool = False) -> Group | None:
         """Return the oldest group with ready messages; `v1`: for a consumer of only 1.x."""
+        self.admit_retries(name)
         for group in self.queues[name]:
             if group.boundary > self.durable:
                 break
@@ -133,6 +139,15 @@ class Model:
         if not group.messages:
             self.queues[name].remove(group)
         return gone
+
+    def admit_retries(self, name: str) -> None:
+        """Make the due retries ready that have no ready message left in front of them."""
+        groups = self.queues[name]
+        ready = [group.boundary for group in groups if group.bits(lambda message: message.ready)]
+        for group in groups:
+            for message in group.messages.values():
+                if message.behind is not None and all(message.behind < each for each in ready):
+                    message.behind = None
 
     def merge(self, name: str, group: Group) -> None:
         """Before a delivery, a moved group takes over the later ones of its batch."""
@@ -200,6 +215,7 @@ class Model:
             message.deliveries += 1
             if reason == "tries":
                 message.until_ms = now + BACKOFF_MS[min(message.attempts, 7) - 1]
+                message.keeps_place = group.v1 or name.startswith("dead.")
         if last:
             self.bury(name, group, last, reason, now, end)
 
@@ -218,6 +234,7 @@ class Model:
                 message.crashes += 1
                 message.candidate = message.crashes >= 3 and not name.startswith("dead.")
                 message.until_ms = now + 1000 if message.crashes >= 6 else 0
+                message.keeps_place = True
 
     def return_undelivered(self, wanted: Callable[[int], bool]) -> None:
         for group in self.groups():
@@ -232,6 +249,7 @@ class Model:
             for message in group.messages.values():
                 if 0 < message.until_ms <= now:
                     message.until_ms = 0
+                    message.behind = None if message.keeps_place else self.durable
         for name in list(self.queues):
             for group in list(self.queues[name]):
                 if 0 < self.expires_ms(name, group) <= now:

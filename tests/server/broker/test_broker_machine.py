@@ -103,6 +103,9 @@ class BrokerMachine(RuleBasedStateMachine):
             broker.sweep(now)
         self.model.pass_time(now, self.end)
         self.adopt_order()
+        for name in self.model.queues:
+            broker.state.queues[name].admit_retries(broker.state.durable)
+            self.model.admit_retries(name)
         self.past.append((self.end, self.model.copy()))
 
     def adopt_order(self) -> None:

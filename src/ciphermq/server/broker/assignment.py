@@ -102,7 +102,7 @@ class Assignment:
         held = self._assign(entry, consumer.sink.owner, consumer, now, untimed=consumer.untimed)
         if not (consumer.free_redeliveries and held.redelivered):
             consumer.credit -= held.bits.bit_count()
-        if queue.messages == queue.unacked + queue.parked_messages:
+        if queue.messages == queue.unacked + queue.parked_messages and not queue.due_retries:
             state.busy.pop(queue, None)  # no ready message is left
         return held
 

@@ -568,8 +568,10 @@ class Broker:
         state = self.state
         ended = self._time_out(now)
         state.deliveries.end_isolations(now, _SWEEP)
-        for entry, until_ms in state.backoffs.due(now, _SWEEP):
-            self._retries.backed_off(entry, until_ms, now)
+        retrying: dict[Queue, None] = {}
+        for entry, until_ms, in_place in state.backoffs.due(now, _SWEEP):
+            self._retries.backed_off(entry, until_ms, in_place, now)
+            retrying[entry.queue] = None
         for entry in state.delays.due(state.times.of_day(now), _SWEEP):
             state.end_delay(entry, now)
         expired_ms = state.times.of_expiry(now)
@@ -578,6 +580,8 @@ class Broker:
                 self.dead_letters.expire(entry, now)
             else:
                 state.expiries.add(expired_ms + 1, entry)
+        for queue in retrying:
+            queue.admit_retries(state.durable)
         state.dedup.sweep(now)
         for batch in state.payloads.leaving(_SWEEP_CHUNKS):
             for entry in batch.all_entries():

@@ -11,6 +11,7 @@ consumers get the oldest entry of either kind.
 from __future__ import annotations
 
 import heapq
+from collections import OrderedDict
 from collections.abc import Iterable, Iterator
 from itertools import chain
 from typing import Final, Protocol
@@ -35,6 +36,9 @@ UNTIL_DUE: Final = -1
 Other held-back messages are stored there under the monotonic time when they become ready. `due_ms`
 can't serve as such a key, because it is a time of day.
 """
+
+_ADMITTED_RETRIES: Final = 4096
+"""The most due retries that become ready in one step, so that they don't block the event loop."""
 
 
 class Queue:
@@ -106,6 +110,11 @@ class Queue:
         self.parked_messages = 0
         self.retried: dict[QueueEntry, None] = {}
         """The entries that are held back for a redelivery, not for a delayed first delivery."""
+        self.due_retries: OrderedDict[tuple[QueueEntry, int], int] = OrderedDict()
+        """The retries whose pause is over, and which stay held back until it is their turn. Each
+        key is an entry and its time in `parked`. The value is the position at which the queue ended
+        when the retry became due.
+        """
         self.delayed = 0
         """How many of the held-back messages were sent with a delay and are not due yet."""
         self.sealed: ReadyQueue[QueueEntry, QueuePage] = ReadyQueue()
@@ -312,6 +321,7 @@ class Queue:
                 parked[until_ms] = left
             else:
                 del parked[until_ms]
+                self.due_retries.pop((entry, until_ms), None)
                 over.append(until_ms)
         if not parked:
             self.parked.pop(entry, None)
@@ -334,12 +344,30 @@ class Queue:
         Entries from after `durable`, the number of the last journal record on disk, are ignored.
         With `only_foreign`, only messages of an extension's kind count, and not sealed batches.
         """
+        if self.due_retries:
+            self.admit_retries(durable)
         first = self._foreign.head()
         if not only_foreign:
             sealed = self.sealed.head()
             if first is None or (sealed is not None and sealed.pos < first.pos):
                 first = sealed
         return first if first is not None and first.pos <= durable else None
+
+    def admit_retries(self, durable: int) -> None:
+        """Make the due retries ready that have no ready message left in front of them.
+
+        These retries return to their old places, so retries that become due later wait for them.
+        """
+        heads = self.sealed.head(), self._foreign.head()
+        reached = min((each.pos for each in heads if each is not None), default=durable + 1)
+        for _ in range(min(len(self.due_retries), _ADMITTED_RETRIES)):
+            (entry, until_ms), behind = next(iter(self.due_retries.items()))
+            # An exclusive consumer may have begun meanwhile, and must get all messages in order.
+            if behind >= reached and not self.exclusive:
+                return
+            bits = self.parked[entry][until_ms]
+            self.unpark(entry, bits)
+            self.put_back(entry, bits)
 
     def take(self, entry: QueueEntry, bits: Bitmap) -> None:
         """Mark ready messages as taken (`held`). `entry` must be the one that `head` returned.

@@ -12,6 +12,11 @@ connection lost            as a crash     at once                      ATTEMPT, 
 consumer stopped           no             at once, marked redelivered  none
 =========================  =============  ===========================  =====================
 
+A message that is ready again at once keeps its place. After a back-off or a delay, it goes behind
+the messages that are ready then. Otherwise, with enough failing messages, one of them would always
+be due, and no newer message would ever be delivered. Order matters more than that for an exclusive
+consumer, in a dead-letter queue, and for an extension's kind of message, so those keep their place.
+
 A consumer crash is not a delivery attempt. If the same receiver reconnects, the broker undoes the
 count, because the network was at fault and not the message. After several crashes a message is a
 poison-message candidate, see `ciphermq.server.broker.assignment`. A candidate that crashes
@@ -100,14 +105,16 @@ class Retries:
         entry.raise_levels(bits, attempts=False)
         self._requeue_after(entry, bits, delay_ms, now)
 
-    def _requeue_after(self, entry: QueueEntry, bits: Bitmap, delay_ms: int, now: int) -> None:
+    def _requeue_after(
+        self, entry: QueueEntry, bits: Bitmap, delay_ms: int, now: int, *, keeps_place: bool = False
+    ) -> None:
         """Make messages that were taken back ready again after a delay."""
         if delay_ms <= 0:
             self._state.put_back(entry, bits, now)
             return
         until_ms = now + min(delay_ms, limits.MAX_REQUEUE_DELAY * 1000)
-        if entry.queue.park(entry, bits, until_ms):
-            self._state.backoffs.add(until_ms, (entry, until_ms))
+        if entry.queue.park(entry, bits, until_ms) or keeps_place:
+            self._state.backoffs.add(until_ms, (entry, until_ms, bits if keeps_place else 0))
         self._state.check_expiry(entry, now)
 
     def crashed(self, held: Unacked, now: int) -> None:
@@ -179,7 +186,8 @@ class Retries:
             # overtake them and the queue makes progress. Don't do that for an exclusive consumer,
             # for which order matters more than progress.
             pauses = crashes >= CRASHES_BEFORE_PAUSE and not entry.queue.exclusive
-            self._requeue_after(entry, those, int(CANDIDATE_PAUSE * 1000) if pauses else 0, now)
+            pause_ms = int(CANDIDATE_PAUSE * 1000) if pauses else 0
+            self._requeue_after(entry, those, pause_ms, now, keeps_place=True)
 
     def _record_crashes(self, entry: QueueEntry, bits: Bitmap, crashes: int) -> None:
         if self._state.observer is not None:
@@ -216,8 +224,18 @@ class Retries:
             self._dead_letters.dead_letter(entry, last, reason, detail, now)
         return retried
 
-    def backed_off(self, entry: QueueEntry, until_ms: int, now: int) -> None:
-        """Requeue the entry's messages whose back-off has ended at `until_ms`."""
-        bits = entry.queue.parked[entry][until_ms]
-        entry.queue.unpark(entry, bits)
-        self._state.put_back(entry, bits, now)
+    def backed_off(self, entry: QueueEntry, until_ms: int, in_place: Bitmap, now: int) -> None:
+        """Requeue the entry's messages whose back-off has ended at `until_ms`.
+
+        The messages `in_place` return to their old place. The others join the end of the queue.
+        """
+        queue, state = entry.queue, self._state
+        bits = queue.parked.get(entry, {}).get(until_ms, 0)
+        if queue.exclusive or queue.is_dead or entry.batch.foreign:
+            in_place = bits
+        if bits & in_place:
+            queue.unpark(entry, bits & in_place)
+            state.put_back(entry, bits & in_place, now)
+        if bits & ~in_place:
+            queue.due_retries.setdefault((entry, until_ms), state.durable)
+            state.wake(queue)

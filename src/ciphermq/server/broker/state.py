@@ -102,10 +102,12 @@ class BrokerState:
         self.payloads = Payloads(bounds.max_payload, bounds.payload_idle_ms)
         self.deliveries = Deliveries(self.wake)
         self.expiries: TimerWheel[QueueEntry] = TimerWheel(_EXPIRY_QUANTUM_MS, _in_memory)
-        self.backoffs: TimerWheel[tuple[QueueEntry, int]] = TimerWheel(
+        self.backoffs: TimerWheel[tuple[QueueEntry, int, Bitmap]] = TimerWheel(
             _BACKOFF_QUANTUM_MS, _still_parked
         )
-        """Entries with messages that are held back until a certain time."""
+        """Entries with messages that are held back until a certain time. The bitmap names the
+        messages that then return to their old place, instead of joining the end of the queue.
+        """
         self.delays: TimerWheel[QueueEntry] = TimerWheel(_BACKOFF_QUANTUM_MS, _still_delayed)
         """Entries that are not due yet."""
         self.durable = 0
@@ -352,8 +354,8 @@ def _in_memory(entry: QueueEntry) -> bool:
     return entry.live != 0 and entry.batch.entries is not None
 
 
-def _still_parked(parked: tuple[QueueEntry, int]) -> bool:
-    entry, until_ms = parked
+def _still_parked(parked: tuple[QueueEntry, int, Bitmap]) -> bool:
+    entry, until_ms, _ = parked
     return until_ms in entry.queue.parked.get(entry, ())
 
 
