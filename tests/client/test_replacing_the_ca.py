@@ -1,4 +1,4 @@
-"""What works while two CAs are trusted, as between the steps of docs/guides/replace-ca.md."""
+"""What works while two CAs are trusted, as between the steps of docs/runbooks/ca.md."""
 
 from __future__ import annotations
 

@@ -415,7 +415,7 @@ async def test_crls_are_shared_through_a_pooler(fleet: Fleet) -> None:
 
 
 async def test_each_server_has_a_key_and_a_certificate_of_its_own(fleet: Fleet) -> None:
-    """With the commands of docs/reference/certificates.md."""
+    """With the commands of docs/security/certificates.md."""
 
     async def run(member: Member, *words: str) -> None:
         await asyncio.to_thread(

@@ -25,7 +25,9 @@ async def stolen_client_key(shop: Shop, _: Random, *, has_files: bool) -> None:
     """Revoke billing's key, make a new one, and confirm it at the other two services."""
     shop.expected |= {"sender-revoked", *(() if has_files else ("unknown-key", "rejected"))}
     other = "If its directories are gone" if has_files else "Make new keys"
-    *commands, trust = runbooks.commands("stolen-client-key", without=other)
+    *commands, trust = runbooks.commands(
+        "runbooks/stolen-keys", "A stolen client key", without=other
+    )
     async with shop.locks["operator"], shop.locks["billing"]:
         with shop.held(*shop.units["billing"]):
             for unit in shop.units["billing"]:
@@ -42,12 +44,12 @@ async def stolen_client_key(shop: Shop, _: Random, *, has_files: bool) -> None:
         await _follow(shop, [trust, trust.replace("shop", "shipping")], fingerprint)
 
 
-async def lost_broker(page: str, without: str | None, shop: Shop, _: Random) -> None:
+async def lost_broker(page: str, heading: str, shop: Shop, _: Random) -> None:
     """Back the broker up, take its disk away a little later, and set up another."""
     # Another event could wait for the operator while it keeps billing from rejecting the order.
     loses_a_dead_letter = len(shop.events) == 1
     machine, (unit,) = shop.site.root / "broker", shop.units["broker"]
-    commands = runbooks.commands(page, without)
+    commands = runbooks.commands(page, heading)
     start = 1 + next(index for index, each in enumerate(commands) if "service install" in each)
     async with shop.locks["operator"]:
         shutil.rmtree(machine / "backups/broker", ignore_errors=True)
@@ -74,7 +76,7 @@ async def lost_broker(page: str, without: str | None, shop: Shop, _: Random) -> 
 
 async def _recover_rejected(shop: Shop, sender: str) -> int:
     """Send a service's rejected messages again, redrive them, and return their number."""
-    steps = runbooks.steps("lost-broker-disk", "Rejected messages")
+    steps = runbooks.steps("runbooks/broker-data", "Rejected messages")
     url = shop.database.url(sender)
     listing, retry, redrive = (each.replace("DATABASE", url) for each in steps)
     rejected = json.loads(await shop.operate(f"{listing} --json"))
@@ -102,7 +104,8 @@ async def restore_the_ca(shop: Shop, _: Random) -> None:
             "ciphermq ca renew --passphrase-file ca.passphrase",
             "rm -rf ciphermq",
         ]
-        commands = [each.replace("shop", REVOKED) for each in runbooks.commands("restore-the-ca")]
+        written = runbooks.commands("runbooks/ca", "Restore the CA from a backup")
+        commands = [each.replace("shop", REVOKED) for each in written]
         await _follow(shop, [*before, *commands])
     await shop.next_hour()
 
@@ -111,7 +114,7 @@ async def retire_a_service(shop: Shop, _: Random) -> None:
     """Remove a fourth service, which gives the others a new CRL."""
     async with shop.locks["operator"]:
         await shop.operate(f"ciphermq queues declare {RETIRED}")
-        commands = runbooks.commands("retire-a-service")
+        commands = runbooks.commands("security/identities", "Retire a service")
         await _follow(shop, [each.replace("billing", RETIRED) for each in commands])
     await shop.next_hour()
 

@@ -14,7 +14,7 @@ from drill.clocks import MINUTE
 from drill.shop import Shop
 from support import runbooks
 
-_PAGE: Final = "restore-a-service-database"
+_PAGE: Final = "runbooks/service-database"
 _PAGE_URL: Final = "postgresql://db.example.org/"
 
 

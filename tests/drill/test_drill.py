@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import tempfile
 from collections.abc import Iterator
 from itertools import product
@@ -15,7 +16,7 @@ from drill.rounds import ON_ONE_BROKER, play, unexpected_exits
 from drill.shop import SECRET, running
 from drill.variants import Variant
 from drill.waiting import until
-from support.pages import DOCS
+from support.pages import commands, section
 
 pytestmark = pytest.mark.extended
 
@@ -86,5 +87,35 @@ def test_a_variant_gives_every_handler_its_batch(tmp_path: Path) -> None:
         assert code.count(".handler(") == code.count("batch=64") > 0
 
 
-def test_each_runbook_has_an_event() -> None:
-    assert {page.stem for page in DOCS.glob("runbooks/*.md")} - {"README"} <= set(ON_ONE_BROKER)
+EVENT_OF_PROCEDURE = {
+    "Why is my queue stuck?": "pause",
+    "Dead letters": "redrive",
+    "The disk is lost": "lost-broker-disk",
+    "The receiver's database": "restore-a-service-database",
+    "The sender's database": "restore-a-service-database-sender",
+    "A stolen client key": "stolen-client-key",
+    "A stolen broker": "stolen-broker",
+    "A clock was wrong": "wrong-clock",
+    "Restore the CA from a backup": "restore-the-ca",
+}
+NOT_DRILLED = {
+    "The disk is full",
+    "Repair a damaged journal",
+    "When data is missing",
+    "A stolen CA",
+    "A certificate has expired",
+    "A passphrase is lost",
+}
+"""The procedures that other tests follow, without the shop's traffic."""
+
+
+def test_each_procedure_with_commands_has_an_event_or_is_listed_as_not_drilled() -> None:
+    names = ("queues", "broker-data", "service-database", "stolen-keys", "certificates", "ca")
+    procedures = {
+        heading
+        for page in (f"runbooks/{name}" for name in names)
+        for heading in re.findall(r"(?m)^## (.*)", section(page))
+        if commands(page, heading, subsections=True)
+    }
+    assert procedures == {*EVENT_OF_PROCEDURE, *NOT_DRILLED}
+    assert set(EVENT_OF_PROCEDURE.values()) <= set(ON_ONE_BROKER)

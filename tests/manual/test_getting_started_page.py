@@ -65,7 +65,9 @@ def test_the_tutorial(terminals: Terminals) -> None:
 
 @pytest.mark.extended
 def test_a_client_on_another_machine(terminals: Terminals, tmp_path: Path) -> None:
-    request, sign, install, connect, add, export, install_copy = commands("add-a-client")
+    request, sign, install, connect, add, export, install_copy = commands(
+        "security/identities", "Add a client on another machine", subsections=True
+    )
     terminals.run(on_a_free_port("ciphermq init --no-passphrase"))
     terminals.start("ciphermq server").shows(BROKER_READY)
     (machine := tmp_path / "machine").mkdir()

@@ -23,6 +23,9 @@ from support.pages import ROOT
 
 pytestmark = pytest.mark.extended
 
+BROKER_DATA = "runbooks/broker-data"
+IDENTITIES = "security/identities"
+
 
 def commands(page: str, heading: str | None = None) -> list[str]:
     found = pages.commands(page, heading, subsections=True)
@@ -77,20 +80,25 @@ def receive() -> str:
 
 
 def test_a_restore_keeps_messages_and_later_revocations(deployment: Deployment) -> None:
-    back_up, *restore = commands("backup")
+    (back_up,) = commands("operations/backups", "Back up the broker")
+    *restore, _ = commands(BROKER_DATA, "On one server")
     with serving(deployment):
         send("kept")
         do(back_up)
-    do(commands("revoke")[0].replace("billing", "admin"), *restore)
+    do(commands(IDENTITIES, "Revoke a client")[0].replace("billing", "admin"), *restore)
     assert Path("server/crl.pem").read_bytes() == Path("ca/crl.pem").read_bytes()
-    do(*commands("repair")[:-1])
+    do(*commands(BROKER_DATA, "Repair a damaged journal"))
+    do(commands(BROKER_DATA, "When data is missing")[0])
     with serving(deployment):
         assert receive() == "kept"
 
 
 @pytest.mark.parametrize(
     ("lost", "remedy"),
-    [("data", commands("start-empty")[0]), ("data/journal", commands("repair")[-1])],
+    [
+        ("data", commands(BROKER_DATA, "On one server")[-1]),
+        ("data/journal", commands(BROKER_DATA, "When data is missing")[-1]),
+    ],
     ids=["start-empty", "repair"],
 )
 def test_a_broker_starts_once_its_loss_is_accepted(
@@ -115,7 +123,7 @@ def test_a_broker_starts_once_its_loss_is_accepted(
 def test_a_queue_works_after_a_purge_new_limits_and_a_pause(deployment: Deployment) -> None:
     with serving(deployment):
         send("purged")
-        do(*commands("disk-full"))
+        do(*commands(BROKER_DATA, "The disk is full"))
         send("kept")
         do(*commands("queue-limits"), *commands("runbooks/queues", "Why is my queue stuck?"))
         assert receive() == "kept"
@@ -151,24 +159,27 @@ def test_dead_letters(deployment: Deployment, capsys: pytest.CaptureFixture[str]
 def test_expired_certificates(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     deployment = enter(make_deployment(tmp_path, at_ms=now_ms() - 500 * DAY_MS), monkeypatch)
     deployment.add("billing", at_ms=now_ms() - 500 * DAY_MS)
-    *_, renew_broker, renew_crl = commands("certificates")
+    *_, renew_broker, renew_crl = commands("security/certificates", "Renew certificates by hand")
     do(renew_broker, renew_crl)
     deployment.add("orders")
     with serving(deployment):
         with pytest.raises(CipherMQError, match="identity renew billing"):
             send("refused")
-        do(*commands("expired-certificate")[:2])
+        do(*commands("runbooks/certificates", "If you renew by hand"))
         send("back")
         assert receive() == "back"
     Path("billing.signed").unlink()
-    do(*commands("certificates"))
+    do(*commands("security/certificates", "Renew certificates by hand"))
 
 
 def test_a_revoked_client_comes_back_with_a_new_key(deployment: Deployment) -> None:
     with serving(deployment):
         send("waited")
-    do(commands("revoke")[0], commands("replace-key")[0])
-    (trust,) = (line for line in commands("replace-key") if "keys trust" in line)
+    do(
+        commands(IDENTITIES, "Revoke a client")[0],
+        commands(IDENTITIES, "Give a client a new key")[0],
+    )
+    (trust,) = commands(IDENTITIES, "Confirm the key at each sender")
     with serving(deployment):
         assert receive() == "waited"
         with pytest.raises(CertificateKeyChanged) as refusal:

@@ -31,7 +31,7 @@ from support.waiting import until
 
 pytestmark = [pytest.mark.slow, pytest.mark.extended]
 
-PAGE = "restore-a-service-database"
+PAGE = "runbooks/service-database"
 NAMES = ("shop", "billing", "stock")
 
 
@@ -199,7 +199,7 @@ def test_both_databases_are_restored(
 
 
 def test_a_key_keeps_its_order(services: Services) -> None:
-    steps = re.findall(r"\d\. Run `(.*?)`", (DOCS / f"runbooks/{PAGE}.md").read_text())
+    steps = re.findall(r"\d\. Run `(.*?)`", (DOCS / f"{PAGE}.md").read_text())
     services.back_up("billing")
     services.done(sent := services.send(*"abc", key="k"))
     services.stop("billing")
@@ -219,7 +219,7 @@ def test_a_message_that_was_redriven_after_the_backup_is_redriven_again(
     services: Services, capsys: pytest.CaptureFixture[str]
 ) -> None:
     *_, resend, status = runbooks.commands(PAGE, without="The sender's database")
-    page = (DOCS / f"runbooks/{PAGE}.md").read_text()
+    page = (DOCS / f"{PAGE}.md").read_text()
     listing, redrive = re.findall(r"`(ciphermq dead .*?)`", page)
 
     def put_back() -> str:

@@ -4,23 +4,29 @@ from __future__ import annotations
 
 import shlex
 import shutil
+import socket
+import ssl
 import time
+from urllib.parse import urlsplit
 from collections.abc import Iterator
 from contextlib import chdir, contextmanager
 from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
+from cryptography.hazmat.primitives.serialization import Encoding
 
-from ciphermq import deployment, sync
+from ciphermq import Identity, Service, deployment, sync
 from ciphermq._common import clock
 from ciphermq._common.limits import DAY
 from ciphermq.client.identity import files
 from ciphermq.crypto.keystore.passphrase import CHEAP
 from ciphermq.crypto.pki.authority import CaDirectory
 from ciphermq.errors import CertificateError, CertificateKeyChanged, KeyRecordError, TransportError
+ import running
 from support import runbooks
-from support.machines import SET_UP, Machines, machines
+from support.waiting import until
+from support.machines import SET_UP, TIMEOUT, Machines, machines
 
 __all__ = ["machines"]
 
@@ -37,9 +43,9 @@ class Production:
         self.machines, self.root, self._capsys = machines, machines.root, capsys
         self._fingerprint = ""
 
-    def follow(self, page: str, *, without: str | None = None) -> str:
-        """Run a runbook but for one section, and return its warnings."""
-        return "".join(map(self.do, runbooks.commands(page, without)))
+    def follow(self, page: str, heading: str, *, without: str | None = None) -> str:
+        """Run a procedure, except for the section `without`, and return its warnings."""
+        return "".join(map(self.do, runbooks.commands(page, heading, without=without)))
 
     def do(self, command: str) -> str:
         command = command.replace("/var/backups", f"{self.root}/backups").replace("ssh -t", "ssh")
@@ -57,6 +63,8 @@ class Production:
                     copy = shutil.copytree if source.is_dir() else shutil.copy
                     moves = "--remove-source-files" in words
                     (shutil.move if moves else copy)(source, target / source.name)
+            case ["mv", source, target]:
+                shutil.move(source, target)
             case ["rm", "-rf", path]:
                 shutil.rmtree(path)
             case words:
@@ -145,7 +153,7 @@ def test_a_client_is_stolen(production: Production, has_files: bool) -> None:
     if not has_files:
         shutil.rmtree(production.root / "app/billing")
     other = "If its directories are gone" if has_files else "Make new keys"
-    production.follow("stolen-client-key", without=other)
+    production.follow("runbooks/stolen-keys", "A stolen client key", without=other)
     production.check_refused("thief")
     production.send("genuine", "billing", "shop")
     assert production.receive(1, "shop") == ["genuine"]
@@ -167,7 +175,7 @@ def test_a_client_is_stolen(production: Production, has_files: bool) -> None:
 def test_the_broker_is_stolen(production: Production) -> None:
     production.do(BACK_UP)
     production.lose_broker()
-    production.follow("stolen-broker")
+    production.follow("runbooks/stolen-keys", "A stolen broker")
     production.send("later")
     assert production.receive(2) == ["waiting", "later"]
     key = files.read_certificate(production.root / "lost", "server.crt").public_key()
@@ -185,8 +193,7 @@ def test_the_brokers_disk_is_lost(production: Production, has_backup: bool) -> N
     production.do(f"ciphermq identity mount eve {eve}/identity --state {eve}/state")
     production.do("ciphermq ca revoke eve --passphrase-file ca.passphrase")
     production.lose_broker()
-    other = "Without a backup" if has_backup else "With a backup"
-    production.follow("lost-broker-disk", without=other)
+    production.follow("runbooks/broker-data", "With a backup" if has_backup else "Without a backup")
     production.check_refused("eve")
     production.start("billing")
     production.send("later")
@@ -199,7 +206,7 @@ def test_the_ca_is_restored(production: Production) -> None:
     shutil.rmtree("ciphermq")
     for unit in production.root.glob("units/ciphermq-renewal.*"):
         unit.unlink()
-    warnings = production.follow("restore-the-ca")
+    warnings = production.follow("runbooks/ca", "Restore the CA from a backup")
     assert "renewals of shop" in warnings
     assert "identity renew billing" in warnings
     production.check_refused("shop")
@@ -209,10 +216,10 @@ def test_the_ca_is_restored(production: Production) -> None:
 
 def test_a_service_is_retired(production: Production) -> None:
     with pytest.raises(AssertionError, match="queues delete"):
-        production.follow("retire-a-service")
+        production.follow("security/identities", "Retire a service")
     assert production.receive(1) == ["waiting"]
     production.steal("billing")
-    production.follow("retire-a-service")
+    production.follow("security/identities", "Retire a service")
     production.check_refused("thief")
     with pytest.raises(KeyRecordError):
         production.send("too late")

@@ -212,7 +212,7 @@ def test_the_runbooks_commands_recover_rejected_messages_whose_dead_letters_are_
     for queue in (QUEUE, MAIL_QUEUE):
         until(lambda queue=queue: ledgers.dead_letters(queue) == 2)
         ledgers.command("purge", f"dead.{queue}", "--yes")
-    runbook = (ROOT / "docs/runbooks/lost-broker-disk.md").read_text()
+    runbook = (ROOT / "docs/runbooks/broker-data.md").read_text()
     section = runbook.partition("## Rejected messages")[2].partition("\n## ")[0]
     rejected, retry, redrive, *_ = commands_in(section.replace("DATABASE", '"$DATABASE_URL"'))
     ledgers.paste(retry)

@@ -4,23 +4,22 @@ from __future__ import annotations
 
 import re
 
-from support.pages import DOCS
+from support import pages
 
 
-def commands(page: str, without: str | None = None) -> list[str]:
-    """Return a runbook's commands, except those under the heading `without`."""
-    sections = (DOCS / f"runbooks/{page}.md").read_text().split("\n## ")
-    chosen = [each for each in sections if each.partition("\n")[0] != without]
-    assert len(chosen) == len(sections) - bool(without)
-    found = re.findall(r"^\$ (.*)$", "\n".join(chosen), re.MULTILINE)
-    assert 0 < len(found) < 10
+def commands(page: str, heading: str | None = None, *, without: str | None = None) -> list[str]:
+    """Return the commands under a heading and its subheadings, except those under `without`."""
+    text = pages.section(page, heading, subsections=True)
+    if without is not None:
+        text = text.replace(pages.section(page, without, subsections=True), "")
+    found = re.findall(r"^\$ (.*)$", text, re.MULTILINE)
+    assert found
     return found
 
 
 def steps(page: str, heading: str) -> list[str]:
-    """Return the first command of each numbered step under a runbook's heading."""
-    _, rest = (DOCS / f"runbooks/{page}.md").read_text().split(f"\n## {heading}\n")
-    return re.findall(r"(?m)^\d\. .*?`(ciphermq .*?)`", rest.partition("\n## ")[0])
+    """Return the first command of each numbered step under a heading."""
+    return re.findall(r"(?m)^\d\. .*?`(ciphermq .*?)`", pages.section(page, heading))
 
 
 def fingerprint_in(output: str) -> str | None:

@@ -20,7 +20,7 @@ from simulation.world import World
 
 LOST = excuse(
     a_confirmed_message_is_not_lost,
-    "docs/guides/start-empty.md",
+    "docs/runbooks/broker-data.md",
     "The messages that the broker had are lost",
 )
 OVERTAKEN = excuse(order_holds_for_one_sender_queue_and_consumer, LOST.page, LOST.words)

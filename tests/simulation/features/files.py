@@ -117,7 +117,7 @@ class FailingFiles(Feature):
         # A broker may refuse to start, and a relay that is being closed logs why it ends.
         kinds: Any = CatalogError | ConfigError | IdentityError if machine == BROKER else StoreError
         if RESTORED_GROUPS in str(error) and isinstance(error.__cause__, OSError):
-            kinds = StoreError  # see docs/reference/recovery.md
+            kinds = StoreError  # see docs/runbooks/broker-data.md
         # `send_file` raises this for a file that can't be read.
         if isinstance(error, UsageError) and isinstance(error.__cause__, OSError):
             kinds = UsageError

@@ -40,7 +40,7 @@ _FILES: Final = (SERVER_CERTIFICATE, REVOCATION_LIST)
 """The files of a backup that can change during a run, except for the access rules."""
 _AFTER_THE_BACKUP: Final = excuse(
     a_confirmed_message_is_not_lost,
-    "docs/guides/backup.md",
+    "docs/operations/backups.md",
     "The copy has all that the broker had confirmed when the command began",
 )
 

@@ -35,17 +35,17 @@ if TYPE_CHECKING:
 
 _REFUSED: Final = excuse(
     a_confirmed_message_is_not_lost,
-    "docs/guides/revoke.md",
+    "docs/security/identities.md",
     "refuse whatever the revoked key has signed, also what waits in queues",
 )
 _INBOX_STAYS: Final = excuse(
     a_confirmed_message_is_not_lost,
-    "docs/guides/revoke.md",
+    "docs/security/identities.md",
     "The revoked client's inbox stays until an administrator deletes it",
 )
 _NEVER_SENT: Final = excuse(
     a_confirmed_message_is_not_lost,
-    "docs/reference/certificates.md",
+    "docs/security/identities.md",
     "The broker refuses its new connections",
 )
 
