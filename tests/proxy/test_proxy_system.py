@@ -15,9 +15,10 @@ import pytest
 from proxy_running import command, route, said
 
 from ciphermq._common.signals import SAME_REQUEST
+from ciphermq._common.systemd import notify
 from ciphermq.errors import ListenFailed
 from ciphermq.proxy.main import default_control, default_workers
-from ciphermq.proxy.supervisor.process import claim_control, notify, process_now, raise_open_files
+from ciphermq.proxy.supervisor.process import claim_control, process_now, raise_open_files
 from ciphermq.testing.rabbitmq import descendants
 from support.amqp import Broker, connect
 from support.proxy import Proxy

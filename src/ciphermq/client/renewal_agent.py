@@ -9,6 +9,7 @@ for this run, so it needs no identity that could expire or be stolen.
 
 from __future__ import annotations
 
+import asyncio
 import ssl
 import tempfile
 from contextlib import suppress
@@ -25,6 +26,7 @@ from ciphermq._common import limits
 from ciphermq._common.clock import now_ms
 from ciphermq._common.telemetry import get_logger
 from ciphermq.client.connection import broker_crls
+from ciphermq.client.connection.backoff import Backoff
 from ciphermq.client.connection.short_connection import ShortConnection, short_connection
 from ciphermq.crypto.pki import forgotten, keyfile, renewing
 from ciphermq.crypto.pki.authority import CERTIFICATE, Authority
@@ -105,10 +107,12 @@ async def run_once(
     server_name: str | None = None,
     recover: bool = False,
     options: LinkOptions | None = None,
+    wait: float = 0.0,
 ) -> RenewalRun:
     """Issue a CRL, and answer the renewal requests that wait at each server in `url`.
 
-    If a server fails, the run goes on with the next one.
+    If a server fails, the run goes on with the next one. While no server at all can be reached, the
+    run tries them again for up to `wait` seconds.
 
     With `recover`, also renew certificates that have already expired, but by less than the CA's
     grace period. That applies to the requests of later runs too. Raises only if the CA's own files
@@ -124,7 +128,9 @@ async def run_once(
     run = RenewalRun(authority.issue_crl(now_ms=now_ms()))
     verifier = ChainVerifier([authority.certificate.public_bytes(Encoding.DER)])
     context = _context(authority)
-    for server in servers:
+
+    async def visit(server: str) -> bool:
+        """Do the run's work at one server, and return whether the server could be reached."""
         verifier.use(run.crl)
         try:
             async with short_connection(
@@ -139,7 +145,20 @@ async def run_once(
         except (TransportError, RemoteProtocolError, Refused, CertificateError) as error:
             run.failures[server] = str(error)
             run.refused |= not isinstance(error, ConnectFailed | ProtocolNotOffered)
-    return run
+            return not isinstance(error, ConnectFailed)
+        return True
+
+    loop = asyncio.get_running_loop()
+    deadline = loop.time() + wait
+    backoff = Backoff()
+    while True:
+        reached = [await visit(server) for server in servers]
+        if any(reached) or loop.time() >= deadline:
+            return run
+        if not backoff.attempts:
+            _log.warning("waiting for the broker", url=url, seconds=wait)
+        run.failures.clear()
+        await asyncio.sleep(backoff.next())
 
 
 def _context(authority: Authority) -> ssl.SSLContext:

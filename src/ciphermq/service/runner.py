@@ -106,6 +106,11 @@ class ServiceRunner:
         with suppress(RuntimeError):  # the loop is closed
             self._loop.call_soon_threadsafe(self._ending.set)
 
+    @property
+    def is_ending(self) -> bool:
+        """Whether the service was told to stop, or one of its parts has failed."""
+        return self._ending.is_set()
+
     def why_not_ready(self) -> str | None:
         """See `Service.why_not_ready`."""
         if self._ending.is_set():

@@ -12,6 +12,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
+from ciphermq._common import systemd
 from ciphermq._common.background import restarting
 from ciphermq._common.signals import SAME_REQUEST, handling_then_ignoring
 from ciphermq._common.terminal import has_terminal
@@ -99,6 +100,7 @@ async def _serve(
         ready()
         _tune_gc()
         _print_ready(where, broker.zmq_where, broker.web.where, as_json=as_json)
+        systemd.notify("READY=1")
         file = MoveFile(settings.storage.move_path)
         watching.append(
             loop.create_task(restarting(watch_for_move, file, config, broker.move, stop))

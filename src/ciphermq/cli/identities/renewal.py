@@ -34,6 +34,13 @@ if TYPE_CHECKING:
 
 _YEAR: Final = 365
 
+_TIMER_WAIT: Final = 300.0
+"""For how many seconds a run of the timer waits for the broker.
+
+systemd makes up for a missed run at the boot, when the broker may not listen yet. If the CRL has
+expired meanwhile, no client can connect until a run succeeds.
+"""
+
 
 def _days_option(text: str, least: int) -> Any:
     parser = DurationParser(unit="d", whole=True, min=least, max=_YEAR)
@@ -214,8 +221,10 @@ def renew(
 
     `ciphermq service install renewal` sets up a timer that runs this command every hour. The
     results are logged to ca/renewal.log. The exit status is 1 if a broker or a --mounts directory
-    could not be updated, or if the request of an enrolled client or server was refused.
+    could not be updated, or if the request of an enrolled client or server was refused. As a
+    unit of systemd, the command waits up to five minutes for a broker that is down.
     """
+    from ciphermq._common import systemd
     from ciphermq.cli.common.loop import run
     from ciphermq.client import renewal_agent
     from ciphermq.deployment import Deployment
@@ -224,9 +233,10 @@ def renew(
     url, name = broker_of(deployment, url)
     check_mounts(mounts)
     authority = open_authority(deployment, passphrase_file, mounts=mounts)
+    wait = _TIMER_WAIT if systemd.has_started_this_process() else 0.0
     done = run(
         renewal_agent.run_once(
-            authority, url, server_name=server_name or name or None, recover=recover
+            authority, url, server_name=server_name or name or None, recover=recover, wait=wait
         )
     )
     written = _update_mounts(mounts, authority, done) if mounts else []

@@ -9,7 +9,7 @@ from contextlib import contextmanager
 from importlib import import_module
 from pathlib import Path
 from types import FrameType, TracebackType
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
 
@@ -21,7 +21,12 @@ from ciphermq.errors import CipherMQError, UsageError
 if TYPE_CHECKING:
     from ciphermq.service.service import Service
 
-# ruff: noqa: SLF001 - a service shows its runner only to this command and to `ciphermq.testing`
+# ruff: noqa: SLF001 - a service shows its identity only to this command and to `ciphermq.testing`
+
+HTTP_VARIABLE: Final = "CIPHERMQ_SERVICE_HTTP"
+"""The variable for ``--http``. A broker in the same environment would read ``CIPHERMQ_HTTP`` as its
+section ``[http]``, and would take ``CIPHERMQ_HTTP_ADDRESS`` for a mistyped setting.
+"""
 
 
 @with_access
@@ -38,7 +43,12 @@ def run(
     *,
     http: Annotated[
         str | None,
-        typer.Option("--http", metavar="HOST:PORT", help="Serve health and metrics here."),
+        typer.Option(
+            "--http",
+            envvar=HTTP_VARIABLE,
+            metavar="HOST:PORT",
+            help="Serve health and metrics here.",
+        ),
     ] = None,
     database: Annotated[
         str | None,
@@ -162,10 +172,10 @@ def run_service(
     service: Service, access: ConnectionOptions, database: str | None, http: str | None
 ) -> None:
     """Run a service until a signal stops it."""
-    from ciphermq._common.signals import stopping_on_signals
     from ciphermq.cli.common import loop
     from ciphermq.cli.common.connecting import load_identity
     from ciphermq.cli.common.logs import logging_to_stderr
+    from ciphermq.cli.messages.supervised_run import run_until_signal
     from ciphermq.client.environment import IDENTITY_VARIABLE, URL_VARIABLE
     from ciphermq.client.identity.identity import Identity
 
@@ -176,15 +186,11 @@ def run_service(
     if not isinstance(who, Identity):
         who = load_identity(access._replace(identity=str(who)))
 
-    async def main() -> None:
-        with (
-            service._running(database, who, url, request_timeout=access.timeout) as runner,
-            stopping_on_signals(runner.stop),
-        ):
-            await runner.run(http)
-
+    running = run_until_signal(
+        service, http=http, url=url, database=database, identity=who, request_timeout=access.timeout
+    )
     with logging_to_stderr():
-        loop.run(main())
+        loop.run(running)
 
 
 def _explicit_option(value: str | None, variable: str) -> str | None:

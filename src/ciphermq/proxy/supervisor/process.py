@@ -1,4 +1,4 @@
-"""Process-level helpers: the limit on open files, resource usage, the control socket, systemd."""
+"""Process-level helpers: the limit on open files, resource usage and the control socket."""
 
 from __future__ import annotations
 
@@ -109,17 +109,3 @@ def _remove_dead(path: Path) -> None:
         f"A proxy runs with the control socket {path} already. To replace it while it serves, "
         "start with --take-over."
     )
-
-
-def notify(state: str) -> None:
-    """Tell systemd the state (sd_notify), if systemd has started this process."""
-    name = os.environ.get("NOTIFY_SOCKET", "")
-    if not name:
-        return
-    address = "\0" + name[1:] if name.startswith("@") else name
-    with (
-        contextlib.suppress(OSError),
-        socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM | socket.SOCK_CLOEXEC) as sock,
-    ):
-        sock.setblocking(False)
-        sock.sendto(state.encode(), address)

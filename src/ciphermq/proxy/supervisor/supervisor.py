@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from ciphermq._common.signals import SAME_REQUEST, handling_then_ignoring
+from ciphermq._common.systemd import notify
 from ciphermq._common.telemetry import get_logger
 from ciphermq._common.terminal import has_terminal
 from ciphermq.errors import CipherMQError, ConfigError, ProxyError
@@ -47,7 +48,6 @@ from ciphermq.proxy.supervisor.logs import LogLines, LogWriter
 from ciphermq.proxy.supervisor.numbering import SessionNumbers
 from ciphermq.proxy.supervisor.process import (
     claim_control,
-    notify,
     process_now,
     raise_open_files,
     serve,

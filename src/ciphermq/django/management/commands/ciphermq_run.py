@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+import os
 from argparse import ArgumentParser
 from typing import Any
 
 from django.core.management.base import BaseCommand, CommandError
 
+from ciphermq._common import systemd
 from ciphermq.cli.common import loop
 from ciphermq.cli.common.logs import logging_to_stderr, showing_application_log
-from ciphermq.cli.messages.run import load_service
+from ciphermq.cli.messages.run import HTTP_VARIABLE, load_service
+from ciphermq.cli.messages.supervised_run import run_until_signal
 from ciphermq.errors import CipherMQError
 
 
@@ -28,12 +31,21 @@ class RunCommand(BaseCommand):
             help="The module, such as billing.messages, and its Service: by default `service`.",
         )
         parser.add_argument("--url", help="The broker. Default: CIPHERMQ_URL, or the identity's.")
-        parser.add_argument("--http", metavar="HOST:PORT", help="Serve health checks and metrics.")
+        parser.add_argument(
+            "--http",
+            metavar="HOST:PORT",
+            default=os.environ.get(HTTP_VARIABLE) or None,
+            help=f"Serve health checks and metrics. Default: {HTTP_VARIABLE}.",
+        )
 
     def handle(self, *, service: str, url: str | None, http: str | None, **_: Any) -> None:
         try:
             with showing_application_log(), logging_to_stderr():
-                loop.run(load_service(service).run(http=http, url=url))
+                loaded = load_service(service)
+                if systemd.is_listening():
+                    loop.run(run_until_signal(loaded, http=http, url=url))
+                else:
+                    loop.run(loaded.run(http=http, url=url))
         except CipherMQError as error:
             raise CommandError(str(error)) from error
 

@@ -1,0 +1,31 @@
+"""Tells systemd the state of a process that it has started, as ``sd_notify`` does."""
+
+from __future__ import annotations
+
+import os
+import socket
+from contextlib import suppress
+from typing import Final
+
+_SOCKET_VARIABLE: Final = "NOTIFY_SOCKET"
+
+
+def is_listening() -> bool:
+    """Return whether systemd expects notifications from this process."""
+    return bool(os.environ.get(_SOCKET_VARIABLE))
+
+
+def has_started_this_process() -> bool:
+    """Return whether this process is a unit's own command, and not merely a descendant of one."""
+    return os.environ.get("SYSTEMD_EXEC_PID") == str(os.getpid())
+
+
+def notify(state: str) -> None:
+    """Send `state` to systemd, if systemd is listening. This never blocks or raises."""
+    if not is_listening():
+        return
+    name = os.environ[_SOCKET_VARIABLE]
+    address = "\0" + name[1:] if name.startswith("@") else name
+    with suppress(OSError), socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sock:
+        sock.setblocking(False)
+        sock.sendto(state.encode(), address)
