@@ -39,8 +39,6 @@ from support.deployment import Deployment
 from support.lossy_proxy import LossyProxy
 from support.waiting import until_async
 
-pytestmark = pytest.mark.extended
-
 Join = Callable[..., Awaitable[Client]]
 
 
@@ -472,6 +470,7 @@ async def test_expired_messages_fail_and_the_rest_is_sent(
     assert await received(bob, 1) == [b"in time"]
 
 
+@pytest.mark.extended
 async def test_drain_ends_at_its_limit(broker: Broker, join: Join, bob: Client, path: Path) -> None:
     async with LossyProxy(broker.port) as proxy:
         alice = await join("alice", proxy.url, close_timeout=0.1)
@@ -587,6 +586,7 @@ def after(method: Any, calls: int) -> Callable[..., Any]:
         (OrderedPublisher, "confirmed", before),
     ],
 )
+@pytest.mark.extended
 async def test_killed_anywhere_it_sends_the_same_bytes_again(
     monkeypatch: pytest.MonkeyPatch,
     broker: Broker,
@@ -619,6 +619,7 @@ async def test_killed_anywhere_it_sends_the_same_bytes_again(
     assert await received(bob, 3000) == payloads
 
 
+@pytest.mark.extended
 async def test_a_relay_survives_constant_disconnects(
     broker: Broker, join: Join, bob: Client, path: Path
 ) -> None:

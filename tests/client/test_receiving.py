@@ -32,7 +32,7 @@ from support.broker import Broker
 from support.deployment import Deployment
 from support.engines import client_only, short_timeouts
 
-pytestmark = [pytest.mark.both_engines, pytest.mark.extended]
+pytestmark = pytest.mark.both_engines
 
 Join = Callable[..., Awaitable[Client]]
 
@@ -470,6 +470,7 @@ async def test_a_queue_that_goes_away(broker: Broker, bob: Client) -> None:
 
 
 @short_timeouts
+@pytest.mark.extended
 async def test_work_that_takes_long_can_be_renewed(
     broker: Broker, alice: Client, bob: Client
 ) -> None:

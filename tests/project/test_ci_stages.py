@@ -1,0 +1,69 @@
+"""The stages of `.ci/run` run each test once, and a failed stage fails the run."""
+
+from __future__ import annotations
+
+import os
+import re
+import subprocess
+
+import pytest
+
+from support.pages import DOCS, ROOT, section
+
+
+@pytest.fixture
+def ci(tmp_path):
+    """Run `.ci/run` with a `make` that prints its arguments, and fails for the target `failing`."""
+    make = tmp_path / "make"
+    make.write_text('#!/bin/sh\necho "make $*"\ntest "$1" != "$FAILING"\n')
+    make.chmod(0o755)
+
+    def run(*stages, failing=""):
+        variables = os.environ | {"PATH": f"{tmp_path}:{os.environ['PATH']}", "FAILING": failing}
+        command = [ROOT / ".ci/run", *stages]
+        return subprocess.run(command, env=variables, capture_output=True, text=True, check=False)
+
+    return run
+
+
+def targets(output):
+    return re.findall(r"^make (\S+)", output, re.MULTILINE)
+
+
+def is_selected(file, arguments):
+    named = re.findall(r" (tests/\S+)", arguments) or ["tests"]
+    ignored = re.findall(r"--ignore=(\S+)", arguments)
+    return any(map(file.is_relative_to, named)) and not any(map(file.is_relative_to, ignored))
+
+
+def test_each_test_file_is_in_one_extended_stage_even_in_a_new_folder(ci):
+    stages = re.findall(r"^make test-all ARGS=-m extended(.*)", ci().stdout, re.MULTILINE)
+    for file in [*ROOT.glob("tests/**/test_*.py"), ROOT / "tests/new_folder/test_new.py"]:
+        assert sum(is_selected(file.relative_to(ROOT), stage) for stage in stages) == 1, file
+
+
+def test_a_whole_run_has_the_linters_the_everyday_tests_and_other_versions(ci):
+    done = ci()
+    assert done.returncode == 0
+    others = [target for target in targets(done.stdout) if target != "test-all"]
+    assert others == ["lint", "test", "test-versions"]
+
+
+def test_a_failed_stage_fails_the_run_after_the_other_named_stages(ci):
+    done = ci("lint", "test", failing="lint")
+    assert (done.returncode, targets(done.stdout)) == (1, ["lint", "test"])
+    assert re.search(r"lint: FAILED in \d+ s\ntest: passed in \d+ s\n$", done.stdout)
+
+
+@pytest.mark.parametrize("name", ["clutser", "", "lint test", "--help"])
+def test_an_unknown_stage_is_refused_before_any_stage_runs(ci, name):
+    done = ci("lint", name)
+    assert (done.returncode, done.stdout) == (2, "")
+    assert "cluster" in done.stderr
+
+
+def test_the_manual_names_each_stage(ci):
+    text = section(DOCS / "internals/develop.md", "CI's stages")
+    stages = set(re.findall(r"^(\w+): passed", ci().stdout, re.MULTILINE))
+    assert stages
+    assert stages <= set(re.findall(r"`(\w+)`", text))
