@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import logging
 import os
 from argparse import ArgumentParser
 from typing import Any
 
+from django.conf import settings
 from django.core.management.base import BaseCommand, CommandError
 
 from ciphermq._common import systemd
@@ -48,6 +50,14 @@ class RunCommand(BaseCommand):
                     loop.run(loaded.run(http=http, url=url))
         except CipherMQError as error:
             raise CommandError(str(error)) from error
+
+
+def _has_root_level() -> bool:
+    """Return whether the project's settings have chosen the level of the root logger."""
+    config = settings.LOGGING or {}
+    if root := config.get("root") or config.get("loggers", {}).get(""):
+        return "level" in root
+    return bool(logging.root.handlers)  # the settings may have called `logging.basicConfig`
 
 
 Command = RunCommand
