@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import zlib
 from collections.abc import Awaitable
 from functools import partial
 from pathlib import Path
@@ -17,7 +18,6 @@ from ciphermq.errors import InboxError, Unavailable, UsageError, WaitTimeout
 from ciphermq.server.engine.embedded.engine import EmbeddedEngine
 from support.broker import Broker
 from support.handler_worker import Handler, Worker, kind, take, url, worker
-from support.pages import DOCS, blocks
 
 __all__ = ["kind", "url", "worker"]
 
@@ -26,7 +26,6 @@ pytestmark = [pytest.mark.usefixtures("short_backoff"), pytest.mark.extended]
 each_inbox = pytest.mark.parametrize("kind", ["none", "sqlite", "postgres"])
 on_virtual_time = pytest.mark.usefixtures("virtual_time")
 HOUR = 3600
-GUIDE = DOCS / "guides/order-in-handlers.md"
 FULL = "fill the prefetch"
 
 
@@ -386,18 +385,22 @@ async def test_the_copy_of_a_waiting_message_is_kept_and_makes_no_dead_letter(
     assert "dead.bob" not in [row["name"] async for row in bob.rows("queues")]
 
 
-async def test_the_guide_s_partitions_keep_each_account_s_order(
+async def test_partitions_keep_the_order_of_each_key(
     broker: Broker, alice: Client, bob: Client
 ) -> None:
-    recipe: dict[str, Any] = {}
-    (program,) = blocks(GUIDE, "python", "Use several processes")
-    exec(program.replace('"shop"', '"alice"').replace('"billing"', '"bob"'), recipe)
     booked: list[Message] = []
+
+    async def work(queue: str) -> None:
+        await bob.declare_queue(queue)
+        receiver = bob.receiver(queue, exclusive=True, senders=["alice"], routes=[queue])
+        await receiver.run(booked.append, concurrency=32, key=letter)
+
     async with asyncio.TaskGroup() as group:
-        workers = [group.create_task(recipe["work"](bob, n, booked.append)) for n in range(4)]
+        workers = [group.create_task(work(f"ledger.{n}")) for n in range(4)]
         await broker.until(lambda _: broker.consumers == 4)
         for event in ("a1", "b1", "a2", "b2"):
-            await recipe["send"](alice, event[0], event)
+            partition = zlib.crc32(event[0].encode()) % 4
+            await alice.sender("bob", queue=f"ledger.{partition}").send(event)
         await broker.until(lambda _: len(booked) == 4)
         for task in workers:
             task.cancel()

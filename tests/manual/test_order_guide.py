@@ -12,12 +12,25 @@ import pytest
 from ciphermq import sync
 from ciphermq.testing import TemporaryBroker
 from support.databases import Database
-from support.pages import commands, programs
+from support.pages import programs
 from support.terminals import Terminals
 
 pytestmark = pytest.mark.extended
 
 BOOKINGS = [("ab"[cents % 2], cents) for cents in range(20)]
+(HANDLER,) = programs("services/order", heading="A key at the handler")
+BILLING = """
+import os
+
+import ciphermq
+
+service = ciphermq.Service("billing", database=os.environ["DATABASE_URL"])
+
+@service.on_start
+async def create_tables(db) -> None:
+    await db.execute("CREATE TABLE IF NOT EXISTS ledger (line serial, account text, cents int)")
+
+"""
 
 
 @pytest.fixture
@@ -39,21 +52,24 @@ def sender(broker: TemporaryBroker) -> sync.Sender:
 
 
 def test_a_key_at_the_sender(terminals: Terminals, database: Database) -> None:
-    for name, program in zip(("shop.py", "billing.py"), programs("order"), strict=True):
-        terminals.save(name, program)
-    send, shop, billing = commands("order")
-    terminals.run(send)
-    terminals.start(shop)
-    service = terminals.start(billing, DATABASE_URL=database.url).shows("the service is ready")
+    without_key = HANDLER.replace(', key=lambda booking: booking["account"]', "")
+    assert "key=" not in without_key
+    terminals.save("billing.py", BILLING + without_key)
+    terminals.save("shop.py", *programs("services/order", heading="A key at the sender"))
+    terminals.run("python shop.py")
+    terminals.start("ciphermq run shop")
+    service = terminals.start("ciphermq run billing", DATABASE_URL=database.url).shows(
+        "the service is ready"
+    )
     query = "SELECT cents FROM ledger ORDER BY account, line"
     service.until(lambda: len(database.rows(query)) == 4)
     assert database.rows(query) == [(500,), (-200,), (-300,), (70,)]
 
 
 def test_the_service(terminals: Terminals, sender: sync.Sender, database: Database) -> None:
-    terminals.save("billing.py", programs("order-in-handlers")[0])
+    terminals.save("billing.py", BILLING + HANDLER)
     sender.send_many([json.dumps({"account": name, "cents": cents}) for name, cents in BOOKINGS])
-    service = terminals.start(*commands("order-in-handlers"), DATABASE_URL=database.url)
+    service = terminals.start("ciphermq run billing", DATABASE_URL=database.url)
     service.shows("the service is ready")
     query = "SELECT account, cents FROM ledger ORDER BY account, line"
     with psycopg.connect(database.url, autocommit=True) as db:
@@ -65,6 +81,5 @@ def test_the_service(terminals: Terminals, sender: sync.Sender, database: Databa
 def test_without_service(terminals: Terminals, sender: sync.Sender) -> None:
     for cents in range(3):
         sender.send(str(cents), headers={"account": "a"})
-    assert (
-        terminals.start(programs("order-in-handlers")[1]).shows("a 2\n").output == "a 0\na 1\na 2\n"
-    )
+    (program,) = programs("reference/receiving", heading="Order by key")
+    assert terminals.start(program).shows("a 2\n").output == "a 0\na 1\na 2\n"

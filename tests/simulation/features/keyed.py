@@ -27,7 +27,7 @@ _MAX_TRIES: Final = 2
 
 DEAD_LETTER: Final = excuse(
     a_confirmed_message_is_not_lost,
-    "docs/concepts/order.md",
+    "docs/services/order.md",
     "until it succeeds or becomes a dead letter",
 )
 
@@ -178,7 +178,7 @@ def messages_of_one_key_have_their_effects_in_order(ledger: Ledger) -> Iterator[
 
 FORMER_WORKER: Final = excuse(
     messages_of_one_key_have_their_effects_in_order,
-    "docs/concepts/order.md",
+    "docs/services/order.md",
     "still commit a message that the standby has made a dead letter",
 )
 

@@ -25,7 +25,7 @@ from simulation.senders import DirectSender
 
 _OVERTAKEN: Final = excuse(
     order_holds_for_one_sender_queue_and_consumer,
-    "docs/concepts/order.md",
+    "docs/services/order.md",
     "what is sent meanwhile comes first",
 )
 

@@ -14,7 +14,7 @@ from simulation.receivers import HandlerFailed, InboxReceiver
 
 NACKED: Final = excuse(
     order_holds_for_one_sender_queue_and_consumer,
-    "docs/concepts/order.md",
+    "docs/services/order.md",
     "as long as nothing is nacked",
 )
 
