@@ -146,9 +146,9 @@ def test_groups(terminals: Terminals, broker: TemporaryBroker, admin: Any) -> No
 
 
 def test_publish_subscribe(tmp_path: Path) -> None:
-    dev, publish = commands("publish-subscribe")
+    dev, publish = commands("services/topics")
     with Terminals(tmp_path, {}) as terminals:
-        for name, program in zip(("shop", "billing"), programs("publish-subscribe"), strict=True):
+        for name, program in zip(("shop", "billing"), programs("services/topics"), strict=True):
             terminals.save(f"{name}.py", program)
         services = terminals.start(f"{dev} --port {free_port()}")
         services.until(lambda: services.screen.count("the service is ready") == 2)
