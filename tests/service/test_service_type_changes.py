@@ -6,7 +6,6 @@ import shlex
 import subprocess
 import sys
 from dataclasses import asdict, make_dataclass
-from pathlib import Path
 from types import ModuleType, SimpleNamespace
 from typing import Literal
 
@@ -18,8 +17,10 @@ from ciphermq.service.typed.encoding import encode
 from support.waiting import until
 
 pytestmark = pytest.mark.extended
+from support.pages import commands, programs, section
 
-GUIDE = (Path(__file__).resolve().parents[2] / "docs/guides/change-message-type.md").read_text()
+PAGE = "services/payloads"
+SAFE_CHANGES = re.findall(r"(?m)^\| (.*) \|$", section(PAGE, "Which changes are safe"))[2:]
 
 
 def service_for(annotation, handled):
@@ -41,7 +42,7 @@ def test_a_deploy_in_the_wrong_order_is_repaired_by_a_redrive(
     file, broker, shop, caplog, monkeypatch
 ):
     monkeypatch.setitem(sys.modules, "guide", guide := ModuleType("guide"))
-    old_code, new_code = re.findall(r"(?s)```python\n(.*?)```", GUIDE)
+    old_code, new_code = programs(PAGE, heading="Change a message's type")
     exec(old_code, vars(guide))
     old_placed, handled = guide.Placed, []
     broker.run(old := service_for(guide.Event, handled), database=file)
@@ -52,7 +53,7 @@ def test_a_deploy_in_the_wrong_order_is_repaired_by_a_redrive(
     broker.wait_until_idle(allow_errors=True)
     assert handled == [old_placed(2)]
 
-    assert re.search("expected=.*", GUIDE)[0] in caplog.text
+    assert re.search("expected=.*", section(PAGE, "Invalid payloads"))[0] in caplog.text
     assert "cancelled" not in caplog.text
 
     old.stop()
@@ -60,7 +61,7 @@ def test_a_deploy_in_the_wrong_order_is_repaired_by_a_redrive(
     broker.run(service_for(guide.Event, handled), database=file)
     send(shop, old_placed(3))
     broker.wait_until_idle()
-    for command in re.findall(r"(?m)^\$ (.*)", GUIDE):
+    for command in commands(PAGE, "Invalid payloads"):
         words = [sys.executable, "-m", *shlex.split(command)]
         subprocess.run(words, env=broker.environment("admin"), check=True)
     broker.wait_until_idle()
@@ -103,7 +104,7 @@ def changes():
     }
 
 
-@pytest.mark.parametrize("row", re.findall(r"(?m)^\| (.*) \|$", GUIDE)[2:], ids=lambda it: it[:30])
+@pytest.mark.parametrize("row", SAFE_CHANGES, ids=lambda it: it[:30])
 def test_each_change_has_the_effect_that_the_guide_says(row):
     change, at_new, at_old, _ = row.split(" | ")
     old_type, old_value, new_type, new_value = changes()[change]
