@@ -78,7 +78,7 @@ TOPICS = (
     Topic(
         "api-testing.md",
         "Testing",
-        "Two brokers and their fixtures, to [test an application](../guides/testing.md).",
+        "Two brokers and their fixtures, to [test an application](../services/testing.md).",
         modules=("ciphermq.testing", "ciphermq.testing.pytest"),
     ),
     Topic(

@@ -19,7 +19,7 @@ from support.pages import blocks, programs
 pytestmark = pytest.mark.extended
 
 SETTINGS, OUTBOX = blocks("client/outbox-inbox", "python", "In Django")
-(TESTS,) = programs("django-tests")
+(TESTS,) = programs("services/testing", heading="Test an Outbox in Django")
 
 MORE_TESTS = """
     def test_each_test_begins_empty(self):

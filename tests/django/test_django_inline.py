@@ -12,7 +12,7 @@ from support.pages import programs
 
 pytestmark = pytest.mark.extended
 
-(GUIDE,) = (each for each in programs("testing") if "django" in each)
+(GUIDE,) = programs("services/testing", heading="Stay inside the test's transaction")
 
 MANAGE = """
 import multiprocessing, os, sys

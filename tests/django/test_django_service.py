@@ -15,7 +15,8 @@ from support.pages import programs
 
 pytestmark = pytest.mark.extended
 
-SETTINGS, MESSAGES, TESTS = programs("django")
+SETTINGS, MESSAGES = programs("services/django", heading="Set it up")
+(TESTS,) = programs("services/django", heading="Test it")
 
 MODELS = """
 from django.db import models

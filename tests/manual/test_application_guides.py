@@ -207,7 +207,8 @@ def test_tracing(terminals: Terminals, sender: Any) -> None:
     trace_id = "5e" * 16
     sender.send("tea", headers={"traceparent": f"00-{trace_id}-{'7a' * 8}-01"})
     receiver = terminals.start(
-        *programs("tracing"), OTEL_PYTHON_TRACER_PROVIDER="sdk_tracer_provider"
+        *programs("services/telemetry", heading="Trace messages with OpenTelemetry"),
+        OTEL_PYTHON_TRACER_PROVIDER="sdk_tracer_provider",
     )
     receiver.shows(f"in trace {trace_id}")
 

@@ -12,11 +12,11 @@ import re
 import secrets
 import subprocess
 import sys
-from pathlib import Path
 
 import pytest
 
 from ciphermq import Service
+from support.pages import programs
 from support.services import Order, place
 from support.waiting import until
 
@@ -210,13 +210,12 @@ def fail(db):
     card = os.environ["CARD"]
     raise LookupError("no prices")
 """
-GUIDE = Path(__file__).resolve().parents[2] / "docs" / "guides" / "error-tracker.md"
 ALL_STACKS = {"attach_stacktrace": True, "add_full_stack": True}
 CARD = f"card{secrets.token_hex(8)}"
 
 
 def run_with_sentry(directory, program, *arguments, options=ALL_STACKS, **environment):
-    (set_up,) = re.findall(r"(?s)```python\n(.*?)```", GUIDE.read_text())
+    (set_up,) = programs("services/telemetry", heading="Report failed messages to Sentry")
     source = SERVICE.replace("SET_UP", set_up).replace("OPTIONS", repr(options))
     (directory / "app.py").write_text(source + program)
     command = [sys.executable, *arguments]

@@ -43,7 +43,9 @@ def stored(database):
 
 def test_the_guide(database, engine, broker, tmp_path, monkeypatch):
     monkeypatch.setenv("DATABASE_URL", engine.url.render_as_string(hide_password=False))
-    (tmp_path / "billing.py").write_text(*programs("sqlalchemy"))
+    (tmp_path / "billing.py").write_text(
+        *programs("services/fastapi", heading="Use your SQLAlchemy code")
+    )
     guide = runpy.run_path(str(tmp_path / "billing.py"))
     shop, answers = Service("shop", database="unused.db"), []
 

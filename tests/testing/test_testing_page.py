@@ -13,10 +13,8 @@ from support.pages import programs
 
 pytestmark = pytest.mark.extended
 
-# tests/django runs the example for Django.
-CONFTEST, *EXAMPLES = (
-    each for each in programs("testing") + programs("testing-failures") if "django" not in each
-)
+# tests/django runs the examples for Django.
+CONFTEST, *EXAMPLES = (each for each in programs("services/testing") if "django" not in each)
 
 
 def python(*arguments: str, **options: object) -> str:
