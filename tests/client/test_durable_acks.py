@@ -7,6 +7,7 @@ import os
 import sqlite3
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
+from functools import partial
 
 import psycopg
 import pytest
@@ -229,3 +230,28 @@ def test_sqlite_syncs_its_log_before_a_duplicate_is_acked(way, tmp_path, monkeyp
             held[0].ack()
         flusher.flush()
     assert (synced[:1], copy.delivery.acked) == ([0], 1)
+
+
+@pytest.mark.parametrize("journal", ["DELETE", "TRUNCATE", "PERSIST"])
+def test_sqlite_syncs_the_end_of_its_journal_before_a_duplicate_is_acked(
+    journal, tmp_path, monkeypatch
+):
+    synced = set()
+    copy = copy_of(first := arrival())
+
+    def watched(sync, descriptor: int) -> None:
+        assert not copy.delivery.acked
+        synced.add(os.fstat(descriptor).st_ino)
+        sync(descriptor)
+
+    with closing(sqlite3.connect(tmp_path / "app.db")) as db:
+        db.execute(f"PRAGMA journal_mode = {journal}")
+        flusher = AckFlusher(inbox := Inbox(db))
+        with inbox.transaction(*inbox.admit([first], flusher)):
+            pass
+        for name in ("sync", "sync_data"):
+            monkeypatch.setattr(system, name, partial(watched, getattr(system, name)))
+        inbox.admit([copy], flusher)
+        flusher.flush()
+        assert synced == {each.stat().st_ino for each in (tmp_path, *tmp_path.glob("*-journal"))}
+    assert copy.delivery.acked

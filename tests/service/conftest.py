@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import sqlite3
 from collections.abc import Iterator
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -27,6 +29,14 @@ def broker(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Temporar
 @pytest.fixture
 def file(tmp_path: Path) -> Path:
     return tmp_path / "billing.db"
+
+
+@pytest.fixture(params=["delete", "wal"])
+def journal(request: pytest.FixtureRequest, file: Path) -> str:
+    """Give `file` each of the two usual journal modes, as an application would."""
+    with closing(sqlite3.connect(file)) as db:
+        db.execute(f"PRAGMA journal_mode = {request.param}")
+    return str(request.param)
 
 
 @pytest.fixture(params=["sqlite", "postgres"])

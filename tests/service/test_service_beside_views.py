@@ -87,7 +87,8 @@ def test_a_file_with_another_name_keeps_its_mode(
         sent = service.send(db, "job", to="billing")
     broker.wait_until_idle()
     assert service.state(sent).status == "done"
-    expected = (["wal"], 0) if sharing == "mounted directory" else (["delete"], 1)
+    is_shared = sharing != "mounted directory"
+    expected = (["delete" if is_shared or is_orm else "wal"], is_shared)
     assert (run(file, "PRAGMA journal_mode"), caplog.text.count("file's directory")) == expected
     assert ("remove the other links" in caplog.text) == (sharing == "hard link")
 
@@ -105,7 +106,7 @@ def test_without_wal_the_relay_keeps_no_reader_out_while_it_waits(file):
         with closing(sqlite3.connect(file)) as report:
             rows = report.execute("SELECT * FROM notes")
             writing = thread.submit(write)
-            until(lambda: len(statements) > 5)
+            until(lambda: statements.count("BEGIN EXCLUSIVE") > 5)
             assert run(file, "SELECT * FROM copies", timeout=2) == []
             rows.close()
         writing.result()
@@ -290,9 +291,11 @@ async def test_a_plain_sessionmaker_may_make_asynchronous_sessions(is_late, file
 # --- backlogs ---
 
 
-@pytest.mark.parametrize("is_orm", [False, True])
+@pytest.mark.parametrize(
+    ("is_orm", "journal"), [(False, "wal"), (True, "wal"), (True, "delete")], indirect=["journal"]
+)
 def test_a_view_writes_while_many_handlers_have_a_backlog(
-    is_orm, file, engine, broker, monkeypatch
+    is_orm, journal, file, engine, broker, monkeypatch
 ):
     monkeypatch.setattr(handler_queue, "_LONGEST_RUN", 0.3)
     database = engine if is_orm else file
@@ -323,9 +326,11 @@ def test_a_view_writes_while_many_handlers_have_a_backlog(
         has_ended.set()
 
 
-def test_the_handlers_of_two_workers_leave_gaps_too(file, monkeypatch):
+@pytest.mark.parametrize("has_wal", [False, True])
+def test_the_handlers_of_two_workers_leave_gaps_too(has_wal, file, monkeypatch):
     monkeypatch.setattr(handler_queue, "_LONGEST_RUN", 0.05)
-    file.with_name(f"{file.name}-wal").touch()
+    if has_wal:
+        file.with_name(f"{file.name}-wal").touch()
     running, overlaps, pauses = [], [], {"one": 0, "two": 0}
 
     def work(name):

@@ -39,7 +39,7 @@ if hasattr(sqlite3.Connection, "autocommit"):  # from Python 3.12 on
 
 
 @pytest.fixture(params=ORMS)
-def orm(request, file):
+def orm(request, file, journal):
     """The service's `database`, the application's own transaction, and a function for SQL."""
     with closing(sqlite3.connect(file)) as db:
         db.executescript(TABLES)
@@ -64,7 +64,7 @@ def orm(request, file):
     engine.dispose()
 
 
-def test_jobs_commit_durably_and_a_deferred_key_fails_only_its_own(orm, file, broker):
+def test_jobs_commit_durably_and_a_deferred_key_fails_only_its_own(orm, file, journal, broker):
     database, begin, execute = orm
     service = Service("billing", database=database, identity=broker.identity("billing"))
     levels = []
@@ -84,8 +84,8 @@ def test_jobs_commit_durably_and_a_deferred_key_fails_only_its_own(orm, file, br
     broker.wait_until_idle(allow_errors=True)
     assert [service.state(each).status for each in sent] == ["rejected", "done"]
     assert rows(file, "SELECT parent FROM child") == [1]
-    assert min(levels) >= 2
-    assert (file.stat().st_mode & 0o777, rows(file, "PRAGMA journal_mode")) == (0o660, ["wal"])
+    assert set(levels) == {3}
+    assert (file.stat().st_mode & 0o777, rows(file, "PRAGMA journal_mode")) == (0o660, [journal])
 
 
 @pytest.mark.parametrize("orm", ["django", "session"], indirect=True)
@@ -106,9 +106,9 @@ def test_a_full_disk_uses_no_attempts(orm, file, broker):
     assert (service.state(sent).status, len(calls)) == ("done", 5)
 
 
-def test_no_writer_comes_between_a_views_read_and_its_write(file):
+def test_no_writer_comes_between_a_views_read_and_its_write(file, journal):
     with closing(django_on(file)) as view, closing(sqlite3.connect(file, timeout=0)) as relay:
-        relay.executescript(f"PRAGMA journal_mode = WAL; {TABLES}")
+        relay.executescript(TABLES)
         Service("billing", database=view)
         with transaction.atomic(view.alias), view.cursor() as cursor:
             cursor.execute("SELECT * FROM child")

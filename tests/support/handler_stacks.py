@@ -7,7 +7,8 @@ loop where the stack blocks.
 from __future__ import annotations
 
 import inspect
-from contextlib import AsyncExitStack, asynccontextmanager
+import sqlite3
+from contextlib import AsyncExitStack, asynccontextmanager, closing
 
 import asyncpg
 import psycopg_pool
@@ -27,6 +28,7 @@ STACKS = (
     *("session psycopg", "session psycopg2", "session psycopg async", "session asyncpg async"),
     "django",
     *("engine sqlite", "session sqlite", "session sqlite flask", "django sqlite"),
+    *("session sqlite wal", "django sqlite wal"),
 )
 
 
@@ -47,6 +49,9 @@ class Stack:
         """What the service is given. `where` is a `Database`, or SQLite's file."""
         if self.kind == "sqlite":
             return where
+        if "wal" in self.words:
+            with closing(sqlite3.connect(where)) as db:
+                db.execute("PRAGMA journal_mode = WAL")
         if "pgbouncer" in self.words:
             pooler = pgbouncer(where.server, "transaction", "default_pool_size = 3")
             return url_of(where.name, stack.enter_context(pooler))

@@ -18,7 +18,12 @@ from types import ModuleType
 
 import pytest
 
-INTENDED: dict[str, list[str]] = {}
+INTENDED: dict[str, list[str]] = {
+    "an ORM's SQLite file keeps its journal mode, because the switch to WAL broke backups": [
+        "test_a_file_with_another_name_keeps_its_mode[mounted directory-True]",
+        "test_jobs_commit_durably_and_a_deferred_key_fails_only_its_own[*]",
+    ],
+}
 """By reason, the names of tests, with their file if another test has the same name. `*` stands for
 any text. A release empties this list."""
 

@@ -14,8 +14,8 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, Final
 
-from ciphermq._common import clock, disk, greenlets, limits, old_alembic, ownership
-from ciphermq.client import sqlite_wal
+from ciphermq._common import disk, greenlets, limits, old_alembic, ownership
+from ciphermq.client import sqlite_locks, sqlite_wal
 from ciphermq.errors import CipherMQError, UsageError
 
 _PAGE_SIZE: Final = 32 * limits.KIB
@@ -72,19 +72,21 @@ class SqliteStore:
         self._name = name
         self._failure = failure
         self._owned = not isinstance(where, sqlite3.Connection)
-        self._is_guest = guest
+        self.path: Path | None = None
         self._process = os.getpid()
         self.place = str(where) if self._owned else "the application's database"
         with self._explained(f"the {name} can't be opened"):
             if isinstance(where, sqlite3.Connection):
                 self._connection = where
             else:
-                self._connection = _connect(Path(where), timeout, movable=guest or movable)
+                self._connection = _connect(Path(where), timeout, guest=guest, movable=movable)
                 if not guest:
                     _prepare(Path(where), self._connection)
             try:
                 self.path = path_of(self._connection)
-                self._lacks_wal = self._owned and not sqlite_wal.is_in_wal(self._connection)
+                self._is_guest = getattr(self._connection, "is_guest", False)
+                is_ours = self._owned or self._is_guest
+                self._lacks_wal = is_ours and not sqlite_wal.is_in_wal(self._connection)
                 if claim is not None and self.path is not None:
                     claim(self.path)
                 if schema:
@@ -146,7 +148,7 @@ class SqliteStore:
             # Without WAL, a commit must wait for the application's readers, and SQLite blocks all
             # new readers during that wait. So we take the exclusive lock at the start instead, by
             # polling, which holds no lock between attempts.
-            _keep_trying(connection, "BEGIN EXCLUSIVE")
+            sqlite_locks.keep_trying(connection, "BEGIN EXCLUSIVE")
         else:
             _begin(connection)
 
@@ -224,17 +226,39 @@ class SqliteStore:
         except (sqlite3.Error, OSError) as error:
             raise self._failed(f"the {self._name} can't be written", error) from error
 
-    def use_wal(self) -> None:
-        """Switch a database that was opened with `guest` to WAL mode, if that is safe."""
+    def run_alone(self, statement: str) -> None:
+        """Run one statement outside a `transaction`. It takes the write lock only if it writes."""
         with self._explained(f"the {self._name} can't be written"):
-            sqlite_wal.use_wal(Path(self.place), self.connection)
+            if self._lacks_wal:
+                sqlite_locks.keep_trying(self.connection, statement)
+            else:
+                self.connection.execute(statement)
+
+    def lacks_wal(self) -> bool:
+        """Return whether commits wait for readers. The application may switch to WAL at any time,
+        but can't switch back while this connection is open.
+        """
+        if self._lacks_wal:
+            with self._explained(f"the {self._name} can't be read"):
+                self._lacks_wal = not sqlite_wal.is_in_wal(self.connection)
+        return self._lacks_wal
+
+    def wait_for_readers(self) -> None:
+        """Wait until the reads that would hold up a commit have ended. No lock is kept."""
+        self.run_alone("BEGIN EXCLUSIVE")
+        self.run("ROLLBACK")
 
     def wipe_log(self) -> bool:
         """Empty SQLite's write-ahead log, which may still hold deleted rows.
 
         Returns False if another connection is using the log.
         """
-        with self._explained(f"the {self._name} can't be written"), _not_waiting(self.connection):
+        if self.lacks_wal():
+            return True
+        with (
+            self._explained(f"the {self._name} can't be written"),
+            sqlite_locks.waiting_at_most(self.connection, 0),
+        ):
             ((busy, _, _),) = self.connection.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchall()
         return not busy
 
@@ -251,7 +275,10 @@ class SqliteStore:
             raise self._failed(what, error) from error
 
     def _failed(self, what: str, error: Exception) -> CipherMQError:
-        return self._failure(f"{what} ({self.place}): {error}")
+        text = f"{what} ({self.place}): {error}"
+        if sqlite_locks.may_need_wal(error, self.path):
+            text += f": {sqlite_locks.WAL_REMEDY}"
+        return self._failure(text)
 
     def _migrate(self, schema: Sequence[str], *, joins: bool) -> None:
         table = f"ciphermq_{self._name}_schema"
@@ -290,39 +317,13 @@ class SqliteStore:
         return int(row[0] or 0)
 
 
-@contextmanager
-def _not_waiting(connection: sqlite3.Connection) -> Iterator[float]:
-    """Turn SQLite's busy timeout off in the block, and yield its previous value in seconds."""
-    ((milliseconds,),) = connection.execute("PRAGMA busy_timeout").fetchall()
-    connection.execute("PRAGMA busy_timeout = 0")
-    try:
-        yield milliseconds / 1000
-    finally:
-        connection.execute(f"PRAGMA busy_timeout = {milliseconds}")
-
-
 def _begin(connection: sqlite3.Connection) -> None:
     """Begin a transaction with the write lock."""
     if greenlets.are_threads():
         # SQLite's own wait would block all greenlets, including the one that holds the lock.
-        _keep_trying(connection, "BEGIN IMMEDIATE")
+        sqlite_locks.keep_trying(connection, "BEGIN IMMEDIATE")
     else:
         connection.execute("BEGIN IMMEDIATE")
-
-
-def _keep_trying(connection: sqlite3.Connection, begin: str) -> None:
-    """Repeat a ``BEGIN`` statement until it gets its lock, or the connection's timeout is over."""
-    with _not_waiting(connection) as timeout:
-        deadline = clock.source.monotonic() + timeout
-        while True:
-            try:
-                connection.execute(begin)
-                return
-            except sqlite3.OperationalError as error:
-                busy = error.sqlite_errorname.startswith("SQLITE_BUSY")
-                if not busy or clock.source.monotonic() >= deadline:
-                    raise
-            clock.source.sleep(0.005)
 
 
 def begin_as_a_write_would(connection: sqlite3.Connection) -> bool:
@@ -376,8 +377,13 @@ def _autocommits_writes(connection: sqlite3.Connection) -> bool:
 class _Connection(sqlite3.Connection):
     """A connection on which attributes can be set, which `sqlite3.Connection` doesn't allow."""
 
+    is_guest = False
+    """Whether this is our extra connection to someone else's database. Every store that uses the
+    connection must know that, not only the store that has opened it.
+    """
 
-def _connect(path: Path, timeout: float, *, movable: bool) -> sqlite3.Connection:
+
+def _connect(path: Path, timeout: float, *, guest: bool, movable: bool) -> sqlite3.Connection:
     # We create the file ourselves, with a private mode. SQLite would apply only the umask, and a
     # process that opened the file before we changed its mode could read it forever.
     #
@@ -391,9 +397,10 @@ def _connect(path: Path, timeout: float, *, movable: bool) -> sqlite3.Connection
         path,
         timeout=timeout,
         isolation_level=None,  # no implicit transactions
-        check_same_thread=not movable,
+        check_same_thread=not (guest or movable),
         factory=_Connection,
     )
+    connection.is_guest = guest
     try:
         # FULL syncs each commit to disk. Once a message has been acked, the record that it was
         # handled must survive a power cut.
@@ -421,7 +428,9 @@ def _prepare(path: Path, connection: sqlite3.Connection) -> None:
 
 def path_of(connection: sqlite3.Connection) -> Path | None:
     """Return the main database's file, or None if the database is in memory."""
-    for _, name, file in connection.execute("PRAGMA database_list"):
+    cursor = connection.execute("PRAGMA database_list")
+    cursor.row_factory = None  # the application's connection may have one
+    for _, name, file in cursor.fetchall():
         if name == "main" and file:
             return Path(file)
     return None

@@ -17,27 +17,53 @@ from typing import Final
 from ciphermq._common.telemetry import get_logger
 
 _MOUNTS: Final = Path("/proc/self/mountinfo")
+_APPLICATIONS_TABLE: Final = (
+    "SELECT 1 FROM sqlite_master WHERE type = 'table'"
+    " AND name NOT GLOB 'ciphermq_*' AND name NOT GLOB 'sqlite_*' LIMIT 1"
+)
 
 _log = get_logger("client")
 
 
 def use_wal(path: Path, connection: sqlite3.Connection) -> None:
     """Set WAL mode, unless other processes may reach the file by another path. Then only warn."""
+    if not warn_if_shared(path, connection) and not is_in_wal(connection):
+        connection.execute("PRAGMA journal_mode = WAL").fetchall()
+        if is_in_wal(connection) and connection.execute(_APPLICATIONS_TABLE).fetchall():
+            _log.warning(
+                "the database's file has been switched to WAL mode, so a copy of that file alone "
+                "now lacks the latest commits",
+                file=str(path),
+                remedy="make backups with `.backup` in the sqlite3 shell, or with `VACUUM INTO`",
+            )
+
+
+def warn_if_shared(path: Path, connection: sqlite3.Connection) -> bool:
+    """Warn and return True if other processes may reach the file by another path."""
     status = path.stat()
     if status.st_nlink > 1:
+        problem = "has several hard links"
         remedy = "remove the other links: share the file's directory, and make backups as copies"
-        _warn_once(path, "has several hard links", remedy, is_in_wal=is_in_wal(connection))
     elif _is_mount_point(path.absolute(), status.st_dev, status.st_ino):
+        problem = "is itself a mount point"
         remedy = "mount the file's directory, not the file itself"
-        _warn_once(path, "is itself a mount point", remedy, is_in_wal=is_in_wal(connection))
     else:
-        connection.execute("PRAGMA journal_mode = WAL")
+        return False
+    _warn_once(path, problem, remedy, is_in_wal=is_in_wal(connection))
+    return True
 
 
 def is_in_wal(connection: sqlite3.Connection) -> bool:
     """Return whether the connection's database is in WAL mode."""
-    ((mode,),) = connection.execute("PRAGMA journal_mode").fetchall()
-    return bool(mode == "wal")
+    return mode_of(connection) == "wal"
+
+
+def mode_of(connection: sqlite3.Connection) -> str:
+    """Return the connection's journal mode, in lower case."""
+    cursor = connection.execute("PRAGMA journal_mode")
+    cursor.row_factory = None  # the application's connection may have one
+    ((mode,),) = cursor.fetchall()
+    return str(mode)
 
 
 @lru_cache(maxsize=64)
@@ -62,5 +88,7 @@ def _warn_once(path: Path, problem: str, remedy: str, *, is_in_wal: bool) -> Non
     if is_in_wal:
         result = "It is in WAL mode, so processes that reach it by different names lose commits"
     else:
-        result = "So it is not switched to WAL mode, and readers and writers wait for each other"
+        result = (
+            "So it must not be switched to WAL mode, and readers and writers wait for each other"
+        )
     _log.warning(f"the database's file {problem}. {result}", file=str(path), remedy=remedy)

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import sqlite3
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from typing import Final
 
-from ciphermq._common import system
+from ciphermq._common import disk, system
 from ciphermq.client.sqlite import SqliteStore
 
 _FULL: Final = 2
@@ -63,14 +64,33 @@ class DurableStore(SqliteStore):
         The process that recorded the message as done may have been killed between its write and its
         sync. This method takes no lock, so it works during another process's transaction. Closing a
         file drops a process's locks on it, but that is harmless here, because SQLite holds no locks
-        on the log file.
+        on the log, the journal or the directory.
         """
         self._check_file()
         if self.path is None:
             return
-        with self._explained("the inbox can't be written"), suppress(FileNotFoundError):
-            descriptor = os.open(f"{self.path}-wal", os.O_RDONLY | os.O_CLOEXEC)
+        with self._explained("the inbox can't be written"):
+            if _sync_if_present(f"{self.path}-wal"):
+                return
+            # Without WAL, SQLite syncs the database's file first, and then commits by emptying or
+            # deleting the rollback journal. A journal that came back would undo that commit.
+            _sync_if_present(f"{self.path}-journal")
             try:
-                system.sync_data(descriptor)
-            finally:
-                os.close(descriptor)
+                disk.sync_directory(self.path.parent)
+            except OSError as error:
+                # SQLite's own commits also go on where a directory can't be opened or synced.
+                if error.errno not in (errno.EACCES, errno.EINVAL):
+                    raise
+
+
+def _sync_if_present(file: str) -> bool:
+    """Sync a file to disk and return True, or return False if the file doesn't exist."""
+    try:
+        descriptor = os.open(file, os.O_RDONLY | os.O_CLOEXEC)
+    except FileNotFoundError:
+        return False
+    try:
+        system.sync_data(descriptor)
+    finally:
+        os.close(descriptor)
+    return True

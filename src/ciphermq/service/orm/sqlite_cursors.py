@@ -5,20 +5,35 @@ start. Once the relay or a handler has written anything, SQLite fails that conne
 at once, with "database is locked". So before a connection begins to write, its open cursors read
 their remaining rows into memory. A loop that only reads, or that is inside one transaction, still
 gets its rows on demand.
+
+Without WAL, a cursor with unread rows also holds up the commits of all other connections. A loop
+that reads in one session and writes in another would wait for itself. So in that case, the cursors
+that the same thread has opened on other connections read ahead too.
 """
 
 from __future__ import annotations
 
 import re
 import sqlite3
+import threading
 from collections import deque
 from collections.abc import Iterator
+from contextlib import suppress
+from contextvars import ContextVar
 from itertools import islice
 from typing import Any, Final, Self
 from weakref import WeakSet
 
+from ciphermq.client import sqlite_wal
+from ciphermq.client.database import failures
+
 _SELECT: Final = re.compile(r"[\s(]*select\b", re.IGNORECASE)
 _INFO_KEY: Final = "ciphermq_cursors"
+
+_opened: ContextVar[tuple[int, WeakSet[ReadAheadCursor]]] = ContextVar("ciphermq_cursors")
+"""A thread's id, and the cursors that this thread has opened in the current context. A web server's
+pooled thread gets a new context for each request, and so leaves earlier requests' cursors alone.
+"""
 
 
 class ReadAheadCursor:
@@ -28,10 +43,12 @@ class ReadAheadCursor:
     this class never calls `next` on the cursor itself.
     """
 
-    __slots__ = ("__weakref__", "_cursor", "_rows")
+    __slots__ = ("__weakref__", "_cursor", "_lock", "_rows")
 
     def __init__(self, cursor: sqlite3.Cursor) -> None:
         self._cursor = cursor
+        self._lock = threading.RLock()
+        """The thread that has opened the cursor may read ahead while another thread fetches."""
         self._rows: Iterator[Any] | None = None
         """The rows that were read ahead, or None while SQLite still has them."""
 
@@ -39,15 +56,16 @@ class ReadAheadCursor:
         """Read all remaining rows into memory, which ends the query in SQLite. If reading a row
         fails, the error is kept, and is raised when the application fetches that row.
         """
-        if self._rows is not None:
-            return
-        rows: deque[Any] = deque()
-        try:
-            rows.extend(self._cursor)
-        except Exception as error:  # noqa: BLE001 - a converter may raise anything
-            self._rows = _hand_out(rows, error)
-        else:
-            self._rows = _hand_out(rows, None)
+        with self._lock:
+            if self._rows is not None:
+                return
+            rows: deque[Any] = deque()
+            try:
+                rows.extend(self._cursor)
+            except Exception as error:  # noqa: BLE001 - a converter may raise anything
+                self._rows = _hand_out(rows, error)
+            else:
+                self._rows = _hand_out(rows, None)
 
     def execute(self, *arguments: Any) -> Self:
         """Run another statement, as `sqlite3.Cursor.execute` does."""
@@ -57,19 +75,22 @@ class ReadAheadCursor:
 
     def fetchone(self) -> Any:
         """Return the next row, or None after the last."""
-        return self._cursor.fetchone() if self._rows is None else next(self._rows, None)
+        with self._lock:
+            return self._cursor.fetchone() if self._rows is None else next(self._rows, None)
 
     def fetchmany(self, size: int | None = None) -> list[Any]:
         """Return up to `size` rows."""
         if size is None:
             size = self._cursor.arraysize
-        if self._rows is None:
-            return self._cursor.fetchmany(size)
-        return list(islice(self._rows, size))
+        with self._lock:
+            if self._rows is None:
+                return self._cursor.fetchmany(size)
+            return list(islice(self._rows, size))
 
     def fetchall(self) -> list[Any]:
         """Return the remaining rows."""
-        return self._cursor.fetchall() if self._rows is None else list(self._rows)
+        with self._lock:
+            return self._cursor.fetchall() if self._rows is None else list(self._rows)
 
     def close(self) -> None:
         """Close the cursor, and drop the rows that were read ahead."""
@@ -80,7 +101,8 @@ class ReadAheadCursor:
         return self
 
     def __next__(self) -> Any:
-        return next(iter(self._cursor) if self._rows is None else self._rows)
+        with self._lock:
+            return next(iter(self._cursor) if self._rows is None else self._rows)
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._cursor, name)
@@ -108,16 +130,41 @@ class OpenCursors:
         """
         watched = cursor if isinstance(cursor, ReadAheadCursor) else ReadAheadCursor(cursor)
         self._cursors.add(watched)
+        _cursors_of_thread().add(watched)
         return watched
 
     def before(self, statement: object, raw: sqlite3.Connection) -> None:
         """Call this before each statement. If the statement may begin a write transaction, all open
         cursors first read their remaining rows into memory.
         """
-        if self._cursors and not raw.in_transaction and not _SELECT.match(str(statement)):
-            for cursor in list(self._cursors):
+        if raw.in_transaction or _SELECT.match(str(statement)):
+            return
+        for cursor in list(self._cursors):
+            cursor.read_ahead()
+        self._cursors.clear()
+        read_ahead_beside(raw)
+
+
+def _cursors_of_thread() -> WeakSet[ReadAheadCursor]:
+    found = _opened.get(None)
+    if found is None or found[0] != threading.get_ident():
+        found = threading.get_ident(), WeakSet()
+        _opened.set(found)
+    return found[1]
+
+
+def read_ahead_beside(raw: sqlite3.Connection) -> None:
+    """Make this thread's cursors on other connections read their remaining rows, if those cursors
+    would hold up a commit on `raw`.
+    """
+    cursors = _cursors_of_thread()
+    own = failures.unwrapped(raw)
+    others = [each for each in cursors if each.connection is not own]
+    with suppress(sqlite3.Error):  # the caller's own statement reports an unusable database
+        if others and not sqlite_wal.is_in_wal(raw):
+            for cursor in others:
                 cursor.read_ahead()
-            self._cursors.clear()
+                cursors.discard(cursor)
 
 
 def cursors_of(connection: Any) -> OpenCursors:

@@ -24,8 +24,10 @@ from ciphermq.errors import UsageError
 from ciphermq.service.orm import flask_apps
 from ciphermq.service.orm.sources import AlchemySource, source_of
 from ciphermq.service.orm.sqlite_cursors import cursors_of
+from ciphermq.service.sqlite.rollback_journal import EarlyWriteLock, note_wal_remedy
 
 _PLAIN_BEGIN: Final = re.compile(r"\s*begin(\s+deferred)?(\s+transaction)?[\s;]*$", re.IGNORECASE)
+_WRITE_LOCK_KEY: Final = "ciphermq_write_lock"
 _IN_MEMORY: Final = (None, "", ":memory:")
 
 _engines: WeakSet[Any] = WeakSet()
@@ -105,6 +107,8 @@ def prepare_engine(engine: Any) -> None:
             event.listen(engine, "savepoint", _before_savepoint)
             event.listen(engine, "before_cursor_execute", _before_statement)
             event.listen(engine, "after_cursor_execute", _after_statement)
+            event.listen(engine, "commit", _before_commit)
+            event.listen(engine, "handle_error", _note_remedy)
             _engines.add(engine)
 
 
@@ -113,10 +117,29 @@ def _before_savepoint(connection: Any, _name: object) -> None:
         # If a SQLite transaction reads first, its later write fails at once when another connection
         # has written in between. So we take the write lock at the start.
         connection.exec_driver_sql("BEGIN IMMEDIATE")
+        write_lock = connection.info[_WRITE_LOCK_KEY] = EarlyWriteLock()
+        write_lock.taken(connection.connection.driver_connection)
+
+
+def _before_commit(connection: Any) -> None:
+    if not connection.invalidated and (write_lock := connection.info.pop(_WRITE_LOCK_KEY, None)):
+        write_lock.before_commit(connection.connection.driver_connection)
+
+
+def _note_remedy(context: Any) -> None:
+    error, connection = context.sqlalchemy_exception, context.connection
+    if (
+        error is not None
+        and connection is not None
+        and not (connection.closed or connection.invalidated)
+    ):
+        note_wal_remedy(error, connection.connection.driver_connection)
 
 
 def _before_statement(connection: Any, cursor: Any, statement: str, *_: object) -> None:
     cursors_of(connection).before(statement, cursor.connection)
+    if (write_lock := connection.info.get(_WRITE_LOCK_KEY)) is not None:
+        write_lock.before(statement, cursor.connection)
     if _PLAIN_BEGIN.match(statement) and connection.engine.url.database not in _IN_MEMORY:
         _warn_of_plain_begin()
 

@@ -41,14 +41,11 @@ class SqliteClaims(ClaimStore):
         file: Callable[[], Path],
         check_file: Callable[[], None],
         handlers: HandlerQueue,
-        *,
-        is_guest: bool,
     ) -> None:
         """`check_file` raises an error if the database's file has been replaced."""
         self._file = file
         self._check_file = check_file
         self._handlers = handlers
-        self._is_guest = is_guest
 
     def open(self) -> None:
         with self._connect() as store, store.transaction():
@@ -136,7 +133,7 @@ class SqliteClaims(ClaimStore):
             name="claim",
             schema=table.SCHEMA,
             failure=InboxError,
-            guest=self._is_guest,
+            guest=True,
         )
         store.check_file = self._check_file
         return closing(store)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import sqlite3
 from abc import abstractmethod
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
-from contextlib import AbstractAsyncContextManager, closing, contextmanager, nullcontext
+from contextlib import AbstractAsyncContextManager, ExitStack, closing, contextmanager, nullcontext
 from contextvars import ContextVar
 from functools import cached_property, partial
 from pathlib import Path
@@ -13,6 +13,7 @@ from typing import Any, ClassVar, Final, NoReturn, TypeVar
 
 from ciphermq._common import clock
 from ciphermq._common.threads import in_thread
+from ciphermq.client import sqlite_locks
 from ciphermq.client.database.operations import Operation
 from ciphermq.client.identity.identity import Identity
 from ciphermq.client.inbox import sqlite_tables as inbox_tables
@@ -25,6 +26,7 @@ from ciphermq.client.outbox.sqlite.sqlite_store import SqliteOutboxStore
 from ciphermq.client.outbox.sqlite.sqlite_tables import SCHEMA, perform_on
 from ciphermq.client.outbox.store import OutboxStore, adding_key
 from ciphermq.client.receiving.calls.call import HandlerCall
+from ciphermq.client.receiving.inbox_base import TransactionWork
 from ciphermq.client.sqlite import Failure, SqliteStore, begin_as_a_write_would
 from ciphermq.errors import InboxError, StoreError, UsageError
 from ciphermq.protocol.message import OutgoingMessage
@@ -34,6 +36,7 @@ from ciphermq.service.sqlite.claims import SqliteClaims
 from ciphermq.service.sqlite.file_identity import FileIdentity
 from ciphermq.service.sqlite.handler_queue import HandlerQueue
 from ciphermq.service.sqlite.locked_inbox import LockedInbox
+from ciphermq.service.sqlite.rollback_journal import note_wal_remedy
 from ciphermq.service.sqlite.writers import WriterQueue
 
 T = TypeVar("T")
@@ -44,6 +47,11 @@ towards the call's own timeout. If those transactions make no progress, `Handler
 much sooner.
 """
 
+SERVICE_COMMIT_WAIT: Final = 2.0  # limit
+"""How long a handler's commit waits for readers of a SQLite file without WAL, before the call is
+rolled back and repeated. New readers wait meanwhile, and by default fail after five seconds.
+"""
+
 _writing: ContextVar[Sequence[object]] = ContextVar("ciphermq_writing", default=())
 
 
@@ -52,8 +60,8 @@ class SqliteDatabase(ServiceDatabase):
 
     is_local = True
     is_guest: ClassVar[bool]
-    """Whether the file belongs to the application's ORM, so that we leave its permissions as they
-    are.
+    """Whether the file belongs to the application's ORM, so that we leave its permissions and its
+    journal mode as they are.
     """
 
     def __init__(self, identity: Callable[[], Identity], receipts: Receipts) -> None:
@@ -128,7 +136,7 @@ class SqliteDatabase(ServiceDatabase):
             name="service",
             schema=attempt_counts.SCHEMA,
             failure=InboxError,
-            guest=self.is_guest,
+            guest=True,
         )
         with closing(store), store.transaction():
             return perform_on(store, operation)
@@ -140,9 +148,7 @@ class SqliteDatabase(ServiceDatabase):
             yield inbox
 
     def claims(self) -> SqliteClaims:
-        return SqliteClaims(
-            self._file, self.check_not_replaced, self._handlers, is_guest=self.is_guest
-        )
+        return SqliteClaims(self._file, self.check_not_replaced, self._handlers)
 
     async def prune_inbox(self, remember: float) -> AsyncIterator[int]:
         while count := await in_thread(self._prune_step, remember):
@@ -155,7 +161,7 @@ class SqliteDatabase(ServiceDatabase):
             name="inbox",
             schema=inbox_tables.SCHEMA,
             failure=InboxError,
-            guest=self.is_guest,
+            guest=True,
         )
         with closing(store):
             tables = inbox_tables.InboxTables(store, clock.source.time, remember, lambda *_: None)
@@ -168,16 +174,38 @@ class SqliteDatabase(ServiceDatabase):
 
     @contextmanager
     def _handlers_turn(self, inbox: Inbox, call: HandlerCall) -> Iterator[None]:
-        """Wait until no other handler is writing, and keep the other handlers waiting during the
-        block. The wait doesn't count towards the call's timeout.
+        """Wait until no other handler is writing and no reader would hold up the commit, and keep
+        the other handlers waiting during the block. The wait doesn't count towards the call's
+        timeout.
         """
         store = inbox.durable_store
         call.restart_timeout(after=_LONGEST_QUEUE_WAIT)
         with self._handlers.first(
             store.path or self._file(), partial(store.ask, "PRAGMA data_version")
         ):
+            if store.lacks_wal():
+                store.wait_for_readers()
             call.restart_timeout()
             yield
+
+    @contextmanager
+    def _inbox_transaction(
+        self, inbox: Inbox, work: TransactionWork, call: HandlerCall, *, lacks_wal: bool
+    ) -> Iterator[sqlite3.Connection]:
+        """Run a handler's transaction on the connection of `inbox`.
+
+        Without WAL, a long read that begins during the call holds up the commit, and a waiting
+        commit keeps all new readers out. SQLite lets them in again only after a rollback. So the
+        commit gives up early, which counts as an outage, and not as an attempt.
+        """
+        with ExitStack() as until_committed, inbox.transaction_for(work) as db:
+            if not lacks_wal:
+                yield db
+                return
+            seconds = min(SERVICE_COMMIT_WAIT, sqlite_locks.timeout_of(db) / 2)
+            until_committed.enter_context(sqlite_locks.waiting_at_most(db, seconds))
+            yield db
+            call.restart_timeout(after=seconds)
 
     def savepoint_async(self, borrowed: sqlite3.Connection) -> NoReturn:
         self.transaction_async()
@@ -266,6 +294,7 @@ def _begin_for_send(db: sqlite3.Connection) -> bool:
                 "A query on this connection still has unread rows, and another connection has "
                 "written since it began: call `fetchall()` before a loop that writes."
             )
+        note_wal_remedy(error, db)
         raise
 
 

@@ -12,13 +12,14 @@ gives.
 from __future__ import annotations
 
 from collections.abc import Callable
-from functools import cache
+from functools import cache, partial
 from importlib import import_module
 from typing import Any
 
 from ciphermq._common import django_connections
 from ciphermq._common.telemetry import get_logger
 from ciphermq.service.orm.sqlite_cursors import OpenCursors
+from ciphermq.service.sqlite.rollback_journal import EarlyWriteLock, note_wal_remedy
 
 _aliases: set[str] = set()
 
@@ -49,7 +50,10 @@ def prepare_connection(connection: Any) -> None:
     if not any(isinstance(each, _Statements) for each in connection.execute_wrappers):
         # Insert our wrapper at the front. When an application's `execute_wrapper` block ends,
         # Django removes the last wrapper in the list, which must not be ours.
-        connection.execute_wrappers.insert(0, _Statements())
+        statements = _Statements()
+        connection.execute_wrappers.insert(0, statements)
+        # Django has no hook before a commit.
+        connection.commit = partial(statements.commit, connection, connection.commit)
 
 
 class _Statements:
@@ -59,15 +63,35 @@ class _Statements:
 
     def __init__(self) -> None:
         self._cursors = OpenCursors()
+        self._write_lock = EarlyWriteLock()
+
+    def commit(self, connection: Any, djangos_commit: Callable[[], None]) -> None:
+        """Commit in place of the method `commit` of Django's `connection`."""
+        raw = connection.connection
+        if raw is not None and not connection.in_atomic_block:
+            with connection.wrap_database_errors:
+                self._write_lock.before_commit(raw)
+        try:
+            djangos_commit()
+        except Exception as error:
+            note_wal_remedy(error, connection.connection)
+            raise
 
     def __call__(
         self, execute: Callable[..., object], sql: object, values: object, many: bool, context: Any
     ) -> object:
         connection, wrapper = context["connection"], context["cursor"]
-        if sql == "BEGIN" and not connection.is_in_memory_db():
-            sql = "BEGIN IMMEDIATE"
-        self._cursors.before(sql, wrapper.cursor.connection)
-        result = execute(sql, values, many, context)
+        raw = wrapper.cursor.connection
+        locks_early = sql == "BEGIN" and not connection.is_in_memory_db()
+        self._cursors.before(sql, raw)
+        self._write_lock.before(sql, raw)
+        try:
+            result = execute("BEGIN IMMEDIATE" if locks_early else sql, values, many, context)
+        except Exception as error:
+            note_wal_remedy(error, raw)
+            raise
+        if locks_early:
+            self._write_lock.taken(raw)
         if wrapper.cursor.description is None:
             return result
         returns_cursor = result is wrapper.cursor

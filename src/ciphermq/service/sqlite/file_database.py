@@ -86,7 +86,9 @@ class SqliteFileDatabase(SqliteDatabase):
             self.waking_relay(),
             self._refusing_nesting(self._path),
             _unwrapping_integrity_errors(),
-            inbox.transaction_for(work) as db,
+            self._inbox_transaction(
+                inbox, work, call, lacks_wal=inbox.durable_store.lacks_wal()
+            ) as db,
             _guarding(db) as guard,
             cancelling(db) as cancel,
             cancellable(call, cancel),

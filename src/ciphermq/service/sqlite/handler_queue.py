@@ -17,7 +17,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Final
 
-from ciphermq._common import clock, threads
+from ciphermq._common import clock, disk, ownership, threads
 
 _LONGEST_RUN: Final = 2.0
 """Seconds for which handlers may keep the write lock busy before they pause for other writers. By
@@ -104,15 +104,24 @@ def _pause(data_version: Callable[[], object]) -> None:
             return
 
 
-@contextmanager
-def _first_among_processes(file: Path) -> Iterator[None]:
-    """Lock the database's WAL file, if there is one, to keep out the handlers of other processes.
+def _open_lock_file(file: Path) -> int:
+    """Open the file by whose lock the handlers of different processes take turns.
 
-    SQLite itself never locks the WAL file. We can't use the database file, because closing a
-    descriptor of that file would drop SQLite's locks.
+    That is the database's WAL file, which SQLite itself never locks, or ``DATABASE.handlers``
+    without WAL. We can't use the database file, because closing a descriptor of that file would
+    drop SQLite's locks.
     """
     try:
-        descriptor = os.open(f"{file}-wal", os.O_RDONLY | os.O_CLOEXEC)
+        return os.open(f"{file}-wal", os.O_RDONLY | os.O_CLOEXEC)
+    except FileNotFoundError:
+        return ownership.open_file(Path(f"{file}.handlers"), os.O_RDWR | os.O_CLOEXEC, disk.PRIVATE)
+
+
+@contextmanager
+def _first_among_processes(file: Path) -> Iterator[None]:
+    """Keep out the handlers of other processes during the block."""
+    try:
+        descriptor = _open_lock_file(file)
     except OSError:
         descriptor = None
     if descriptor is None:

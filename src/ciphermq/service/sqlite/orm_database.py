@@ -22,6 +22,7 @@ from pathlib import Path
 from typing import Any, Final, NoReturn
 
 from ciphermq._common import django_connections
+from ciphermq.client import sqlite_wal
 from ciphermq.client.database import failures
 from ciphermq.client.database.guard import broken
 from ciphermq.client.identity.identity import Identity
@@ -52,7 +53,7 @@ from ciphermq.service.orm.sources import (
     orm_connection,
     sqlite_connection,
 )
-from ciphermq.service.orm.sqlite_cursors import read_ahead_on
+from ciphermq.service.orm.sqlite_cursors import read_ahead_beside, read_ahead_on
 from ciphermq.service.orm.uncommitted_sends import note_send
 from ciphermq.service.sqlite.alchemy_locking import prepare_engine
 from ciphermq.service.sqlite.database import SqliteDatabase, refuse_async, rows_as_tuples
@@ -64,7 +65,9 @@ _DISK_FAILED: Final = (sqlite3.SQLITE_FULL, sqlite3.SQLITE_IOERR)
 
 
 class SqliteOrmDatabase(SqliteDatabase):
-    """The SQLite file of the application's ORM. The file keeps its owner and its permissions."""
+    """The SQLite file of the application's ORM. The file keeps its owner, its permissions and its
+    journal mode.
+    """
 
     is_guest = True
 
@@ -107,8 +110,8 @@ class SqliteOrmDatabase(SqliteDatabase):
                 "a service's threads can't share the one connection of a StaticPool: leave out the "
                 "engine's `poolclass`"
             )
-        with self._connect() as store:
-            store.use_wal()  # without WAL, each commit would wait for all readers
+        with self._connect() as store, _as_store_error():
+            sqlite_wal.warn_if_shared(self._file(), store.connection)
         if isinstance(source, AlchemySource):
             renew_stale_pool(source.engine, FileIdentity(self._file()))
         return super().open()
@@ -125,7 +128,9 @@ class SqliteOrmDatabase(SqliteDatabase):
         work = TransactionWork(inbox, messages)
 
         def with_entry(raw: sqlite3.Connection) -> AbstractContextManager[object]:
-            return self._checking_file(Inbox(raw)).transaction_for(work)
+            lacks_wal = inbox.durable_store.lacks_wal()
+            on_raw = self._checking_file(Inbox(raw))
+            return self._inbox_transaction(on_raw, work, call, lacks_wal=lacks_wal)
 
         with ExitStack() as stack:
             among_handlers = stack.enter_context(ExitStack())
@@ -213,6 +218,7 @@ class SqliteOrmDatabase(SqliteDatabase):
             # then roll back silently, so we raise instead of committing.
             if getattr(connection, "needs_rollback", False):
                 raise broken()
+            read_ahead_beside(raw)
 
     def add(self, db: object, message: OutgoingMessage, options: SendOptions) -> str:
         connection = orm_connection(db)
@@ -240,6 +246,7 @@ class SqliteOrmDatabase(SqliteDatabase):
         # connection, and the pool may have none to spare.
         if is_sources and self._found is None:
             self._found = _file_of(raw)
+        read_ahead_beside(raw)
         added = super().add(raw, message, options)
         note_send(db)
         return added
@@ -292,6 +299,7 @@ def _orm_transaction(connection: Any, raw: Any) -> Iterator[None]:
     if raw.in_transaction and not is_always_open:
         raise UsageError("the connection is in the middle of another transaction: commit it first")
     is_django = django_alias(connection) is not None
+    changes = raw.total_changes
     try:
         with ExitStack() as stack:
             with _as_store_error():
@@ -307,7 +315,8 @@ def _orm_transaction(connection: Any, raw: Any) -> Iterator[None]:
                     raw.autocommit = True
                     stack.callback(setattr, raw, "autocommit", False)
                 elif raw.in_transaction:
-                    raw.execute("COMMIT")
+                    # Without WAL, even the commit of an empty transaction waits for all readers.
+                    raw.execute("ROLLBACK" if raw.total_changes == changes else "COMMIT")
             yield
     except (InboxError, StoreError) as error:
         if not isinstance(cause := error.__cause__, sqlite3.IntegrityError):
@@ -355,8 +364,7 @@ def _unwrapping_disk_errors() -> Iterator[None]:
 
 
 def _file_of(raw: sqlite3.Connection) -> Path:
-    with rows_as_tuples(raw):
-        path = path_of(raw)
+    path = path_of(raw)
     if path is None:
         raise UsageError(
             "the service's database is in memory, where no relay can read it: test with "

@@ -347,7 +347,7 @@ class SqliteRelayDatabase:
         self._opened = True
         self._inode = self._present_inode()
         for statement in self._more_tables:
-            self._store.run(statement)
+            self._store.run_alone(statement)
 
     def acquire(self) -> bool:
         path, self._schema_version, self.deposed = self._path, None, False
