@@ -2,15 +2,13 @@
 
 from __future__ import annotations
 
-import asyncio
 import re
 import shlex
 import shutil
 import sqlite3
 import subprocess
 from collections.abc import Callable, Iterator
-from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, closing, contextmanager
+from contextlib import ExitStack, closing
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
@@ -72,7 +70,7 @@ class Services:
 
     def start(self, name: str) -> None:
         stack = self._running[name] = ExitStack()
-        stack.enter_context(running(self._service(name)))
+        stack.enter_context(runbooks.running(self._service(name)))
 
     def stop(self, *names: str) -> None:
         for name in names or list(self._running):
@@ -130,18 +128,6 @@ class Services:
                 subprocess.run([program, *words], cwd=self._folder, check=True)
             case _:
                 pytest.fail(command)
-
-
-@contextmanager
-def running(service: Service) -> Iterator[None]:
-    with ThreadPoolExecutor(1) as thread:
-        ended = thread.submit(asyncio.run, service.run())
-        try:
-            until(lambda: service.why_not_ready() is None or ended.done(), seconds=3 * TIMEOUT)
-            yield
-        finally:
-            service.stop()
-            ended.result()
 
 
 @pytest.fixture(params=["sqlite", "postgres"])

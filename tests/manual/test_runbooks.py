@@ -7,11 +7,11 @@ import shutil
 import socket
 import ssl
 import time
-from urllib.parse import urlsplit
 from collections.abc import Iterator
 from contextlib import chdir, contextmanager
 from pathlib import Path
 from types import SimpleNamespace
+from urllib.parse import urlsplit
 
 import pytest
 from cryptography.hazmat.primitives.serialization import Encoding
@@ -22,11 +22,17 @@ from ciphermq._common.limits import DAY
 from ciphermq.client.identity import files
 from ciphermq.crypto.keystore.passphrase import CHEAP
 from ciphermq.crypto.pki.authority import CaDirectory
-from ciphermq.errors import CertificateError, CertificateKeyChanged, KeyRecordError, TransportError
- import running
+from ciphermq.errors import (
+    CertificateError,
+    CertificateKeyChanged,
+    KeyRecordError,
+    TransportError,
+    UntrustedSender,
+)
 from support import runbooks
-from support.waiting import until
 from support.machines import SET_UP, TIMEOUT, Machines, machines
+from support.runbooks import running
+from support.waiting import until
 
 __all__ = ["machines"]
 
@@ -183,6 +189,99 @@ def test_the_broker_is_stolen(production: Production) -> None:
     stolen = {each.serial_number for each in issued if each.public_key() == key}
     with production.client("shop") as shop:
         assert stolen == shop.identity.verifier.revocation_lists[0].serials != set()
+
+
+def replace_the_stolen_ca(production: Production) -> None:
+    """Stop the broker, give the CA a clean machine, and follow the runbook."""
+    production.machines.processes[-1].kill()
+    shutil.move("ciphermq", production.root / "stolen")
+    shutil.move("ca.passphrase", production.root / "stolen.passphrase")
+    for unit in production.root.glob("units/ciphermq-renewal.*"):
+        unit.unlink()
+    Path("ca.passphrase").write_text("another long random line\n")
+    production.follow("runbooks/stolen-keys", "A stolen CA")
+
+
+def test_certificates_of_a_stolen_ca_are_refused_after_the_runbook(production: Production) -> None:
+    with production.client("billing") as billing:
+        former_verifier = billing.identity.verifier
+    replace_the_stolen_ca(production)
+    production.start("billing")
+    production.send("later")
+    assert production.receive(1) == ["later"]
+    assert "warning" not in production.do(TIMER)
+
+    stolen = production.root / "stolen"
+    thief = stolen / "identities/shop"
+    shutil.rmtree(thief)
+    with_stolen_ca = f"--home {stolen} --passphrase-file {stolen}.passphrase"
+    production.do(f"ciphermq identity add shop --replace {with_stolen_ca}")
+    chain = [files.read_certificate(thief, "cert.pem").public_bytes(Encoding.DER)]
+    now_ms = time.time_ns() // 10**6
+    former_verifier.check_signer(chain, now_ms, now_ms)
+    with production.client("billing") as billing:
+        identity = billing.identity
+
+    # A hostile broker could deliver the thief's batches and key records.
+    with pytest.raises(UntrustedSender):
+        identity.verifier.check_signer(chain, now_ms, now_ms)
+
+    # The thief trusts the new CA, so that only the broker can refuse the connection.
+    context = ssl.create_default_context(cafile="ciphermq/ca/ca.crt")
+    context.load_cert_chain(thief / "cert.pem", thief / "key.pem")
+    with (
+        socket.create_connection(("localhost", urlsplit(identity.url).port), TIMEOUT) as plain,
+        context.wrap_socket(plain, server_hostname="localhost") as connection,
+        pytest.raises(ssl.SSLError, match=r"UNKNOWN_CA|DECRYPT_ERROR"),
+    ):
+        connection.recv(1)
+
+    impostor = production.machines.start(["server", "--config", f"{stolen}/server/config.toml"])
+    impostor.wait_for("ciphermq ready on", TIMEOUT)
+    with (
+        pytest.raises(TransportError, match="certificate"),
+        sync.connect(Identity.load(thief).url, identity=identity),
+    ):
+        pass
+
+
+def test_services_keep_their_databases_when_a_stolen_ca_is_replaced(
+    production: Production, capsys: pytest.CaptureFixture[str]
+) -> None:
+    handled: list[str] = []
+
+    def service(name: str) -> Service:
+        with production.client(name) as client:
+            made = Service(name, database=production.root / f"{name}.db", identity=client.identity)
+
+        @made.handler(senders=["shop"])
+        def note(text: str, db: object) -> None:
+            handled.append(text)
+
+        return made
+
+    def send(shop: Service, text: str) -> str:
+        with shop.transaction() as db:
+            return shop.send(db, text, to="billing", key="one account")
+
+    def deliver(text: str) -> Service:
+        shop = service("shop")
+        with running(service("billing")), running(shop):
+            sent = send(shop, text)
+            until(lambda: shop.state(sent).status == "done", seconds=TIMEOUT)
+        return shop
+
+    stranded = send(deliver("before"), "stranded")
+    replace_the_stolen_ca(production)
+    cancel, listing = (
+        step.replace("DATABASE", f"{production.root}/shop.db")
+        for step in runbooks.steps("runbooks/stolen-keys", "Start the services again")
+    )
+    production.do(f"ssh shop CIPHERMQ_STATE_HOME=shop/state {cancel} --identity shop/identity -y")
+    production.machines.do(listing)
+    assert stranded in capsys.readouterr().out
+    deliver("after")
+    assert handled == ["waiting", "before", "after"]
 
 
 @pytest.mark.parametrize("has_backup", [True, False])

@@ -1,10 +1,17 @@
-"""Reads the runbooks, for the tests and the drill that run them as written."""
+"""Helps the tests and the drill to follow the runbooks as they are written."""
 
 from __future__ import annotations
 
+import asyncio
 import re
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
 
+from ciphermq import Service
 from support import pages
+from support.broker import TIMEOUT
+from support.waiting import until
 
 
 def commands(page: str, heading: str | None = None, *, without: str | None = None) -> list[str]:
@@ -26,3 +33,16 @@ def fingerprint_in(output: str) -> str | None:
     """Return what the runbooks call FINGERPRINT, if a command has printed it."""
     found = re.search(r"(?s)certificate.key.*?\s((?:[0-9a-fA-F] *){64})", output)
     return found[1].strip() if found else None
+
+
+@contextmanager
+def running(service: Service) -> Iterator[None]:
+    """Run a service in a thread, where a runbook says to start it."""
+    with ThreadPoolExecutor(1) as thread:
+        ended = thread.submit(asyncio.run, service.run())
+        try:
+            until(lambda: service.why_not_ready() is None or ended.done(), seconds=3 * TIMEOUT)
+            yield
+        finally:
+            service.stop()
+            ended.result()
