@@ -22,6 +22,8 @@ from support.terminals import Terminals
 
 pytestmark = pytest.mark.extended
 
+BASICS = "client/basics"
+PATTERNS = "client/patterns"
 OUTBOX_INBOX = "client/outbox-inbox"
 OUTBOX_RUNBOOK = "runbooks/outbox"
 
@@ -79,7 +81,8 @@ def dead_letters(admin: ciphermq.sync.Client) -> list[str]:
 
 
 def test_send_and_receive(terminals: Terminals) -> None:
-    receive, send = programs("python")
+    (receive,) = programs(BASICS, heading="Receive")
+    (send,) = programs(BASICS, heading="Send")
     receiver = terminals.start(receive)
     terminals.run(send)
     items = ["a desk", *(f"chair {number}" for number in range(100))]
@@ -87,13 +90,14 @@ def test_send_and_receive(terminals: Terminals) -> None:
 
 
 def test_without_async(terminals: Terminals) -> None:
-    work, send = programs("without-async")
+    work, send = programs(BASICS, heading="Without async")
     terminals.run(send)
     assert terminals.start(work).shows("desk").stop() == "shop ordered a desk\n"
 
 
 def test_command_line(terminals: Terminals, admin: Any, sender: Any, tmp_path: Path) -> None:
-    receive, send, execute = commands("command-line")
+    receive, send = commands("client/shell", "Send and receive in a shell script")
+    (execute,) = commands("client/shell", "Run a command for each message")
     terminals.save("orders.txt", "tea\nmilk\n")
     terminals.run(send)
     terminals.run(send)
@@ -108,7 +112,8 @@ def test_command_line(terminals: Terminals, admin: Any, sender: Any, tmp_path: P
 def test_accept_senders(terminals: Terminals, broker: TemporaryBroker, admin: Any) -> None:
     for name in ("intern", "web-1"):
         broker.connect_sync(name).sender("billing").send("tea")
-    receiver = terminals.start(*programs("accept-senders")).shows("from web-1\n")
+    (program,) = programs(BASICS, heading="Accept only certain senders")
+    receiver = terminals.start(program).shows("from web-1\n")
     receiver.until(lambda: dead_letters(admin) == ["sender-not-allowed"])
     assert receiver.output == "accepted from web-1\n"
 
@@ -128,10 +133,10 @@ def test_retries(terminals: Terminals, admin: Any, sender: Any) -> None:
 
 
 def test_groups(terminals: Terminals, broker: TemporaryBroker, admin: Any) -> None:
-    work, send = programs("groups")
+    work, send = programs("client/groups")
     for name in ("alice", "bob", "carol", "dave"):
         broker.identity(name)
-    *create, add, remove, show = commands("groups")
+    *create, add, remove, show = commands("client/groups")
     for command in create:
         terminals.run(command)
     for member in ("bob", "carol"):  # one at a time, since the broker may choose either
@@ -157,10 +162,11 @@ def test_publish_subscribe(tmp_path: Path) -> None:
         services.stop()
 
 
-@pytest.mark.parametrize("settings", [tomllib.loads(*programs("exchanges", "toml"))])
+@pytest.mark.parametrize("settings", [tomllib.loads(*programs(PATTERNS, "toml"))])
 def test_exchanges(terminals: Terminals, broker: TemporaryBroker, admin: Any) -> None:
-    subscribe, publish = programs("exchanges")
-    declare, unsubscribe = commands("exchanges")
+    (subscribe,) = programs(PATTERNS, heading="Subscribe")
+    (publish,) = programs(PATTERNS, heading="Publish")
+    declare, unsubscribe = commands(PATTERNS, "Broadcast through an exchange", subsections=True)
 
     def subscribed() -> set[str]:
         return {row["queue"] for row in admin.rows("bindings") if row["exchange"] == "orders"}
@@ -182,7 +188,7 @@ def test_exchanges(terminals: Terminals, broker: TemporaryBroker, admin: Any) ->
     ("steps", "printed"), [(programs, "billing HELLO\n"), (commands, "HELLO\n")]
 )
 def test_request_reply(terminals: Terminals, admin: Any, steps: Any, printed: str) -> None:
-    respond, request = steps("request-reply")
+    respond, request = steps(PATTERNS, heading="Requests and replies")
     terminals.start(respond).until(lambda: list(admin.rows("consumers")))
     assert terminals.run(request) == printed
 
@@ -190,15 +196,13 @@ def test_request_reply(terminals: Terminals, admin: Any, steps: Any, printed: st
 @pytest.mark.parametrize("steps", [programs, commands])
 def test_large_files(terminals: Terminals, steps: Any, tmp_path: Path) -> None:
     (tmp_path / "scan.tiff").write_bytes(scan := os.urandom(3_000_000))
-    for step in steps("large-files"):
+    for step in steps(PATTERNS, heading="Large payloads"):
         terminals.run(step)
     assert (tmp_path / "received.tiff").read_bytes() == scan
 
 
 def test_delay(terminals: Terminals, admin: Any) -> None:
-    for step in programs("reference/messaging", heading="Delays") + commands(
-        "reference/messaging", "Delays"
-    ):
+    for step in programs(PATTERNS, heading="Delays") + commands(PATTERNS, "Delays"):
         terminals.run(step)
     assert admin.queue_info("billing")["messages_delayed"] == 4
 
@@ -254,7 +258,7 @@ def test_relay(terminals: Terminals, broker: TemporaryBroker, admin: Any, tmp_pa
 
 def test_gaps(terminals: Terminals, admin: Any, sender: Any) -> None:
     sender.send("first")
-    receiver = terminals.start(*programs("gaps"))
+    receiver = terminals.start(*programs("client/gaps"))
     receiver.until(lambda: length(admin, "billing") == 0)
     admin.pause_queue("billing")
     sender.send("second")

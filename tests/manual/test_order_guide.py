@@ -81,5 +81,5 @@ def test_the_service(terminals: Terminals, sender: sync.Sender, database: Databa
 def test_without_service(terminals: Terminals, sender: sync.Sender) -> None:
     for cents in range(3):
         sender.send(str(cents), headers={"account": "a"})
-    (program,) = programs("reference/receiving", heading="Order by key")
+    (program,) = programs("client/basics", heading="Order by key")
     assert terminals.start(program).shows("a 2\n").output == "a 0\na 1\na 2\n"

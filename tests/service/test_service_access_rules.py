@@ -108,7 +108,7 @@ def as_table(text):
 
 
 def test_every_printed_rule_has_a_test_here():
-    assert set(PRINTED) == {"access.md", "celery.md", "outbox.md", "exchanges.md"}
+    assert set(PRINTED) == {"access.md", "celery.md", "outbox.md", "patterns.md"}
 
 
 def test_the_rule_for_subscribers(pair, caplog):
@@ -116,7 +116,7 @@ def test_the_rule_for_subscribers(pair, caplog):
     with both.connect("shop") as shop:
         shop.declare_exchange("orders", "topic")
     both.start()
-    both.apply(PRINTED["exchanges.md"])
+    both.apply(PRINTED["patterns.md"])
     both.check_work()
     assert "take rights" not in caplog.text
     both.start({"queue": "work"}, {"queue": "events", "exchange": "orders", "routing_key": "eu.#"})
@@ -203,7 +203,7 @@ def test_the_references_rule_for_dead_letters(pair):
 def test_a_rule_that_restricts_a_running_service_is_logged(pair, caplog):
     both = pair()
     both.start()
-    both.apply(PRINTED["exchanges.md"].replace("keep_ownership = true", ""))
+    both.apply(PRINTED["patterns.md"].replace("keep_ownership = true", ""))
     until(lambda: "may not consume queue 'work' any more" in caplog.text, "the ended consumer")
     (line,) = (each for each in caplog.messages if re.search("take rights.*client=billing", each))
     assert "keep_ownership" in line

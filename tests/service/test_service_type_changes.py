@@ -14,10 +14,10 @@ import pytest
 from ciphermq import Service
 from ciphermq.service.typed.decoding import decoder_for
 from ciphermq.service.typed.encoding import encode
+from support.pages import commands, programs, section
 from support.waiting import until
 
 pytestmark = pytest.mark.extended
-from support.pages import commands, programs, section
 
 PAGE = "services/payloads"
 SAFE_CHANGES = re.findall(r"(?m)^\| (.*) \|$", section(PAGE, "Which changes are safe"))[2:]

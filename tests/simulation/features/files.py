@@ -50,7 +50,7 @@ _WRITER: Final = "fiona"
 _FOR_EVER: Final = 1 << 62
 _SENT_AGAIN: Final = excuse(
     each_effect_happens_once_with_an_inbox,
-    "docs/reference/messaging.md",
+    "docs/client/patterns.md",
     "the next `send_file` begins again",
 )
 
