@@ -17,7 +17,7 @@ from support.background import background_broker
 from support.broker import Broker
 from support.deployment import make_deployment
 from support.engines import Engine
-from support.pages import DOCS, blocks
+from support.pages import blocks
 
 pytestmark = [
     pytest.mark.both_engines,
@@ -29,7 +29,7 @@ pytestmark = [
 SECRET = "the argument that nobody else may read"
 SOON = 180.0
 
-TASKS, CALLS = blocks(DOCS / "guides/celery.md", "python", "Use CipherMQ as Celery's broker")
+TASKS, CALLS = blocks("extensions/celery", "python", "Use CipherMQ as Celery's broker")
 
 MORE_TASKS = """
 import os, time

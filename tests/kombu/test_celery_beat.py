@@ -15,7 +15,8 @@ from support.pages import programs
 
 pytestmark = pytest.mark.extended
 
-TASKS, _, SCHEDULE = programs("celery")
+TASKS, _ = programs("extensions/celery", heading="Use CipherMQ as Celery's broker")
+(SCHEDULE,) = programs("extensions/celery", heading="Run tasks on a schedule")
 
 SHORTER_TIMES = """
 app.conf.beat_schedule["samples"]["schedule"] = 0.1

@@ -27,7 +27,7 @@ from support.pages import programs
 
 pytestmark = [pytest.mark.slow, pytest.mark.extended]
 
-TASKS, VIEWS = programs("celery-transactions")
+TASKS, VIEWS = programs("extensions/celery", heading="Run a task exactly once")
 
 MODELS = """
 from django.db import models
