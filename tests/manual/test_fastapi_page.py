@@ -27,7 +27,7 @@ def load(program: str) -> dict[str, Any]:
 
 async def test_an_order_gets_its_invoice(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.chdir(tmp_path)
-    shop, billing = load(SHOP), load(programs("getting-started")[0])
+    shop, billing = load(SHOP), load(programs("start/tutorial")[0])
     app, service = shop["app"], shop["service"]
     async with TemporaryBroker() as broker:
         for name, value in broker.environment("shop").items():
@@ -48,7 +48,7 @@ async def test_an_order_gets_its_invoice(monkeypatch: pytest.MonkeyPatch, tmp_pa
 @pytest.mark.filterwarnings("ignore:Using `httpx` with")  # Starlette prefers its successor
 def test_the_guides_test_passes(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     (test,) = programs("services/fastapi", heading="Test it")
-    for name, program in {"shop": SHOP, "billing": programs("getting-started")[0]}.items():
+    for name, program in {"shop": SHOP, "billing": programs("start/tutorial")[0]}.items():
         monkeypatch.setitem(sys.modules, name, SimpleNamespace(**load(program)))
     with TemporaryBroker() as broker:
         load(test)["test_an_order_gets_its_invoice"](broker, tmp_path)

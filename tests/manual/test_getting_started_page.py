@@ -38,9 +38,9 @@ def test_the_readme(terminals: Terminals) -> None:
 
 @pytest.mark.slow
 def test_the_tutorial(terminals: Terminals) -> None:
-    both, chairs, only_shop, *later = commands("getting-started")
+    both, chairs, only_shop, *later = commands("start/tutorial")
     desk, peek, grep, delete, start_empty, both_again = later
-    for name, program in zip(("billing.py", "shop.py"), programs("getting-started"), strict=True):
+    for name, program in zip(("billing.py", "shop.py"), programs("start/tutorial"), strict=True):
         terminals.save(name, program)
     first = terminals.start(f"{both} --port {free_port()}")
     first.until(lambda: first.output.count(SERVICE_READY) == 2)

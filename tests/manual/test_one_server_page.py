@@ -54,7 +54,7 @@ class Server(Machines):
 def server(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Server]:
     made = Server(tmp_path, monkeypatch)
     monkeypatch.chdir(tmp_path / "app")
-    for name, program in zip(("billing.py", "shop.py"), programs("getting-started"), strict=True):
+    for name, program in zip(("billing.py", "shop.py"), programs("start/tutorial"), strict=True):
         Path(name).write_text(program)
     yield made
     for process in made.processes:

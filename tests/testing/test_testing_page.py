@@ -30,7 +30,7 @@ def test_the_examples_pass_in_an_applications_own_pytest_run(tmp_path: Path) -> 
     application.mkdir()
     temporary.mkdir()
     (application / "conftest.py").write_text(CONFTEST)
-    for name, program in zip(("billing", "shop"), programs("getting-started"), strict=True):
+    for name, program in zip(("billing", "shop"), programs("start/tutorial"), strict=True):
         (application / f"{name}.py").write_text(program)
     for number, example in enumerate(EXAMPLES):
         (application / f"test_{number}.py").write_text(example)

@@ -88,7 +88,7 @@ def run_broker_demo(
 def _where_next(keep: Path | None) -> str:
     if keep is None:
         return """Where to look next:
-  docs/guides/getting-started.md        makes a queue of your own in ten minutes
+  docs/start/tutorial.md                makes a queue of your own in ten minutes
   docs/start/guarantees.md              says why nothing was lost
   ciphermq demo --keep DIR              keeps all files of the demo"""
     home = keep / "run" / "deployment"
