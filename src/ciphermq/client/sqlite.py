@@ -383,6 +383,12 @@ class _Connection(sqlite3.Connection):
     """
 
 
+class GuestConnection(_Connection):
+    """A connection that a command opens to the application's database, and gives to a store."""
+
+    is_guest = True
+
+
 def _connect(path: Path, timeout: float, *, guest: bool, movable: bool) -> sqlite3.Connection:
     # We create the file ourselves, with a private mode. SQLite would apply only the umask, and a
     # process that opened the file before we changed its mode could read it forever.

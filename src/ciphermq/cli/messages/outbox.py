@@ -668,10 +668,14 @@ def _connect(path: Path) -> sqlite3.Connection:
     """
     import sqlite3
 
+    from ciphermq.client.sqlite import GuestConnection
+
     with ExitStack() as stack:
         try:
             address = f"{path.absolute().as_uri()}?mode=rw"
-            connection = sqlite3.connect(address, uri=True, timeout=limits.STORE_TIMEOUT)
+            connection = sqlite3.connect(
+                address, uri=True, timeout=limits.STORE_TIMEOUT, factory=GuestConnection
+            )
             stack.callback(connection.close)
             connection.execute("SELECT 1 FROM ciphermq_outbox_schema").fetchall()
         except sqlite3.Error as error:
