@@ -180,12 +180,12 @@ def generator() -> Any:
 @pytest.mark.parametrize(
     ("page", "heading", "owner"),
     [
-        ("tokens.md", "Encrypt from a Python program", hsm),
-        ("ciphermq-1.x.md", "Sending to 1.x clients", V1Peers),
+        ("reference/tokens.md", "Encrypt from a Python program", hsm),
+        ("extensions/ciphermq-1.x.md", "Send to 1.x", V1Peers),
     ],
 )
 def test_methods_in_tables_exist(page: str, heading: str, owner: object) -> None:
-    cells = re.findall(r"^\| (`[^|]+) \|", section(ROOT / "docs/reference" / page, heading), re.M)
+    cells = re.findall(r"^\| (`[^|]+) \|", section(ROOT / "docs" / page, heading), re.M)
     named = {name for cell in cells for name in re.findall(r"(\w+)\(", cell)}
     assert named
     assert named - set(dir(owner)) == set()

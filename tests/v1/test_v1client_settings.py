@@ -168,5 +168,5 @@ def test_what_is_no_configuration(tmp_path: Path, text: str) -> None:
 def test_a_missing_file_names_the_guide_and_the_other_commands(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="no such file") as raised:
         load_client_file(tmp_path / "none.json", SenderFile)
-    for remedy in ("--config", "docs/guides/sender-and-receiver.md", "`ciphermq send`"):
+    for remedy in ("--config", "docs/start/sender-and-receiver.md", "`ciphermq send`"):
         assert remedy in str(raised.value)
