@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import base64
-from collections.abc import Callable, Mapping
+import sys
+from collections.abc import Callable, Mapping, Sequence
 from enum import StrEnum
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -83,8 +84,43 @@ def _renderer(form: Form, *, terminal: bool) -> Renderer:
     if form is Form.JSON:
         encode = msgspec.json.Encoder().encode_lines
         return lambda batch: encode([describe(message) for message in batch])
-    line = _safe_line if terminal else _line
-    return lambda batch: b"".join(map(line, batch.payloads))
+    if terminal:
+        return lambda batch: b"".join(map(_safe_line, batch.payloads))
+    lines = _RedirectedLines()
+    return lambda batch: lines.render(batch.payloads)
+
+
+class _RedirectedLines:
+    """Formats payloads as lines for a file or a pipe, and warns once if that changes binary data.
+
+    A binary file that was sent line by line comes in many batches. Its binary bytes and its changed
+    line ends may be in different ones.
+    """
+
+    def __init__(self) -> None:
+        self._is_binary = False
+        self._is_changed = False
+
+    def render(self, payloads: Sequence[bytes]) -> bytes:
+        lines = b"".join(map(_line, payloads))
+        if self._is_binary and self._is_changed:
+            return lines
+        self._is_binary = self._is_binary or not _is_text(lines)
+        self._is_changed = self._is_changed or lines != b"".join(payloads)
+        if self._is_binary and self._is_changed:
+            print(
+                "ciphermq: warning: the content is not UTF-8 text, and writing it as lines has "
+                "changed its bytes. For an exact copy, use --raw",
+                file=sys.stderr,
+            )
+        return lines
+
+
+def _is_text(data: bytes) -> bool:
+    try:
+        return "\0" not in data.decode()
+    except UnicodeDecodeError:
+        return False
 
 
 def render_message(message: Message, form: Form, *, terminal: bool = False) -> bytes:
@@ -93,7 +129,7 @@ def render_message(message: Message, form: Form, *, terminal: bool = False) -> b
         return message.payload
     if form is Form.JSON:
         return _json_line(describe(message), terminal=terminal)
-    return (_safe_line if terminal else _line)(message.payload)
+    return _safe_line(message.payload) if terminal else _RedirectedLines().render([message.payload])
 
 
 def _json_line(described: dict[str, Any], *, terminal: bool) -> bytes:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import io
 import os
 import stat
@@ -15,6 +16,10 @@ from ciphermq.errors import UsageError
 T = TypeVar("T")
 
 STANDARD_INPUT: Final = "-"
+_TEXT_HINT: Final = (
+    ". The argument names a file. To send a text, write - in its place and use a pipe: "
+    "`echo 'TEXT' | ciphermq … -`"
+)
 
 
 class Input:
@@ -30,7 +35,8 @@ class Input:
         try:
             self._fd = os.open(name, os.O_RDONLY | os.O_CLOEXEC) if self._owned else 0
         except OSError as error:
-            raise UsageError(f"{name} can't be read: {error.strerror}") from error
+            hint = _TEXT_HINT if error.errno in (errno.ENOENT, errno.ENAMETOOLONG) else ""
+            raise UsageError(f"{name} can't be read: {error.strerror}{hint}") from error
         status = os.fstat(self._fd)
         if stat.S_ISDIR(status.st_mode):
             self.close()

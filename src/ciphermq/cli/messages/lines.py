@@ -8,7 +8,9 @@ character. Joining the payloads still gives the same file, but a warning is prin
 
 from __future__ import annotations
 
+import codecs
 import io
+import json
 import sys
 from typing import Final, Protocol
 
@@ -93,6 +95,19 @@ def _warn_of_wide_encoding(beginning: bytes) -> None:
             f"character: send it --whole, or as UTF-8 (iconv -f {encoding} -t UTF-8)",
             file=sys.stderr,
         )
+
+
+def begins_json_document(lines: list[bytes]) -> bool:
+    """Return whether an input's first lines are parts of one JSON object or array."""
+    text = b"".join(lines).removeprefix(codecs.BOM_UTF8).strip()
+    first, _, rest = text.partition(b"\n")
+    # These lines may be only the document's beginning, which can't be parsed.
+    if first.rstrip() in (b"{", b"[", b"[{"):
+        return True
+    try:
+        return bool(rest) and isinstance(json.loads(text), dict | list)
+    except (ValueError, RecursionError):
+        return False
 
 
 def read_whole(

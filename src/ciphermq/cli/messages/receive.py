@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import sys
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -107,7 +108,8 @@ def receive(
             parser=DurationParser(min=0, forever=True),
             metavar="DURATION",
             help="Stop when no message has come for this long. The exit status is 1 if the queue "
-            "could not be consumed in that time.",
+            "could not be consumed in that time. With 0, the command takes no message: use 1s to "
+            "take those that are waiting.",
         ),
     ] = None,
     prefetch: Annotated[
@@ -198,6 +200,13 @@ def receive(
     if not as_json:
         for each in plan.keys:
             warn_of_pattern(each)
+        # With --exchange, a wait of 0 is the way to change only the subscription.
+        if wait == 0 and exchange is None:
+            print(
+                "ciphermq: warning: --wait 0 takes no message, even if some are waiting. To take "
+                "the waiting messages and then stop, use --wait 1s",
+                file=sys.stderr,
+            )
     run(receive_as_planned(access, load_identity(access), plan))
 
 

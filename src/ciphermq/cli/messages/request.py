@@ -15,7 +15,7 @@ from ciphermq.cli.common.loop import run
 from ciphermq.cli.common.options import JsonOption
 from ciphermq.cli.common.values import DurationParser
 from ciphermq.cli.messages.send import parse_headers
-from ciphermq.errors import UsageError
+from ciphermq.errors import UsageError, WaitTimeout
 
 if TYPE_CHECKING:
     from ciphermq.client import Identity
@@ -49,7 +49,7 @@ def request(
             "-w",
             parser=DurationParser(min=0.001, forever=True),
             metavar="DURATION",
-            help="Longest wait for the reply.",
+            help="Longest wait for the reply. --timeout limits only the wait for the broker.",
         ),
     ] = limits.REPLY_TIMEOUT,
     header: Annotated[
@@ -76,7 +76,8 @@ def request(
     """Send all of a file as one message to a client, and print its reply.
 
     Only that client can open the request, and only a reply that it has signed counts. If no reply
-    comes in time, the client may have carried out the request, or may still do so.
+    comes in time, the client may have carried out the request, or may still do so. Set that time
+    with --wait, not with --timeout.
     """
     if raw and as_json:
         raise UsageError("--raw and --json contradict each other: choose one")
@@ -97,14 +98,19 @@ async def _request(access: ConnectionOptions, identity: Identity, plan: Plan) ->
     finally:
         source.close()
     async with connected(access, identity) as client:
-        reply = await client.request(
-            plan.to,
-            payload,
-            timeout=plan.wait,
-            headers=plan.headers,
-            content_type=plan.content_type,
-            durable=plan.durable,
-        )
+        try:
+            reply = await client.request(
+                plan.to,
+                payload,
+                timeout=plan.wait,
+                headers=plan.headers,
+                content_type=plan.content_type,
+                durable=plan.durable,
+            )
+        except WaitTimeout as error:
+            raise WaitTimeout(
+                f"{error}. --wait sets the time for the reply; --timeout is only for the broker"
+            ) from error
     form = Form.RAW if plan.raw else Form.JSON if plan.as_json else Form.TEXT
     sys.stdout.buffer.write(render_message(reply, form, terminal=sys.stdout.isatty()))
     sys.stdout.flush()

@@ -21,7 +21,7 @@ from ciphermq._common import limits
 from ciphermq._common.extensions import Seam
 from ciphermq.cli.messages.input import STANDARD_INPUT
 from ciphermq.cli.messages.input_position import InputPosition
-from ciphermq.cli.messages.lines import InputLines, read_whole
+from ciphermq.cli.messages.lines import InputLines, begins_json_document, read_whole
 from ciphermq.cli.messages.moved_input import InputMoves
 from ciphermq.cli.messages.rotated_input import follow_rotation
 from ciphermq.errors import WaitTimeout
@@ -283,6 +283,11 @@ class SendRun:
 
     def _next(self, lines: InputLines) -> list[bytes]:
         found = lines.read()
+        if lines.count == len(found) and begins_json_document(found):
+            _warn(
+                "the input looks like one JSON document, but each of its lines is sent as a "
+                "message. To send the document as one message, add --whole"
+            )
         if self._advance is not None:
             self._advance(lines.offset, self._source.size)
         return found
