@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 import shlex
 from pathlib import Path
 
@@ -11,22 +10,23 @@ import pytest
 from ciphermq.cli.main import run
 from support.background import background_broker
 from support.deployment import make_deployment
+from support.pages import blocks
 
 pytestmark = pytest.mark.extended
 
-PAGE = (Path(__file__).resolve().parents[2] / "docs/guides/access.md").read_text()
+PAGE = "security/access"
 
 
 def test_the_rules_come_to_what_the_page_says(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     deployment = make_deployment(tmp_path)
-    (rules,) = re.findall(r"^```toml\n(.*?)^```$", PAGE, re.M | re.S)
+    (rules,) = blocks(PAGE, "toml", "Restrict what each client may do")
     before = deployment.config.read_text().partition("\n[access]\n")[0]
     deployment.config.write_text(f"{before}\n{rules}")
     monkeypatch.setenv("CIPHERMQ_HOME", str(deployment.home))
     assert run(["config", "check"]) == 0
-    (console,) = re.findall(r"^```console\n(.*?)^```$", PAGE, re.M | re.S)
+    (console,) = blocks(PAGE, "console", "Find out why a client is refused")
     with background_broker(deployment) as broker:
         monkeypatch.setenv("CIPHERMQ_URL", broker.url)
         assert run(["queues", "declare", "orders"]) == 0

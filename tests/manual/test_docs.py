@@ -14,7 +14,6 @@ from typing import Any
 import pytest
 import typer.main
 
-from ciphermq import hsm
 from ciphermq.client.v1_peers import V1Peers
 from support.pages import section
 
@@ -180,7 +179,6 @@ def generator() -> Any:
 @pytest.mark.parametrize(
     ("page", "heading", "owner"),
     [
-        ("reference/tokens.md", "Encrypt from a Python program", hsm),
         ("extensions/ciphermq-1.x.md", "Send to 1.x", V1Peers),
     ],
 )

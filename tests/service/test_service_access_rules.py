@@ -14,7 +14,7 @@ from ciphermq.errors import AccessRefused
 from ciphermq.testing.services import ServiceThread, wait_while
 from support.background import background_broker
 from support.deployment import make_deployment
-from support.pages import DOCS
+from support.pages import DOCS, section
 from support.waiting import until
 
 pytestmark = pytest.mark.extended
@@ -190,7 +190,7 @@ def test_the_references_rule_for_dead_letters(pair):
     both.start()
     with both.connect("shop") as shop:
         shop.declare_queue("failures")
-    both.apply(as_table((DOCS / "reference/access.md").read_text()))
+    both.apply(as_table(section("security/access", "Dead letters")))
     with both.connect("shop") as shop, both.connect("billing") as billing:
         billing.declare_queue("risky", dead_letter_exchange="", dead_letter_key="failures")
         shop.sender("billing", queue="risky").send("unusable")

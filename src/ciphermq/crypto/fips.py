@@ -37,7 +37,7 @@ def active() -> bool:
     if required and others:
         raise ConfigError(
             f"{VARIABLE}=1, but {' and '.join(others)} {'is' if len(others) == 1 else 'are'} not "
-            "in FIPS mode: docs/guides/fips.md says how to install them"
+            "in FIPS mode: docs/security/secrets.md#use-fips-140-mode says how to install them"
         )
     return not others
 

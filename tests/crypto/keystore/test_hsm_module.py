@@ -13,7 +13,7 @@ from support.softhsm import PIN, SoftHsm, make_softhsm
 
 pytestmark = pytest.mark.extended
 
-PAGE = DOCS / "reference/tokens.md"
+PAGE = DOCS / "security/tokens.md"
 SECRET = b"This is my secret"
 
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import re
 import subprocess
 import sys
 import time
@@ -19,11 +18,11 @@ from ciphermq.cli.main import run
 from ciphermq.client.environment import load_identity
 from ciphermq.errors import KeyServiceFailed
 from ciphermq.testing.processes import CommandProcess, free_port
+from support import pages
 from support.tools import tool
 
 pytestmark = pytest.mark.extended
 
-GUIDE = Path(__file__).resolve().parents[3] / "docs/guides/key-services.md"
 UNWRAP = "vault write -field=plaintext transit/decrypt/queue ciphertext=@{} | base64 -d"
 CONFIG = """
 storage "inmem" {{}}
@@ -88,8 +87,7 @@ def vault(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Vault]:
 
 
 def recipe() -> str:
-    section = GUIDE.read_text().partition("## Vault transit")[2].partition("\n## ")[0]
-    return "\n".join(re.findall(r"^\$ (.*)", section, re.MULTILINE))
+    return "\n".join(pages.commands("security/secrets", "Vault transit"))
 
 
 async def test_the_recipe_and_each_way_in_which_vault_fails(
