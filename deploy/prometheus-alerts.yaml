@@ -1,6 +1,6 @@
 # Alert rules for the broker, services, relays and the AMQP proxy. Load them with `rule_files` in
 # prometheus.yml. The scrape jobs are named `ciphermq`, `ciphermq-service`, `ciphermq-relay` and
-# `ciphermq-proxy`, as in docs/guides/monitoring.md.
+# `ciphermq-proxy`, as in docs/operations/monitoring.md#monitor-with-prometheus-and-grafana.
 groups:
   - name: ciphermq
     rules:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import re
 import shlex
 import shutil
 from collections.abc import Iterator
@@ -13,10 +12,10 @@ import pytest
 
 from ciphermq.cli.main import run
 from ciphermq.testing.processes import CommandProcess, free_port
-from support.pages import DOCS
+from support.pages import commands
 from support.systemd import USER, verified
 
-SET_UP = re.findall(r"^\$ (.*)$", (DOCS / "guides/production.md").read_text(), re.MULTILINE)
+SET_UP = commands("operations/production")
 TIMEOUT = 120
 
 

@@ -22,6 +22,7 @@ from ciphermq.server.settings import load_server_settings
 from ciphermq.testing.processes import CommandProcess, free_port
 from support.deployment import Deployment, make_deployment
 from support.mounts import project, secret_of
+from support.pages import section
 from support.rabbitmq import blue
 from support.tools import tool
 
@@ -228,7 +229,7 @@ def copy_rotating_keys(node):
         each.name: each.read_bytes() for each in Path(mount[0]).iterdir()
     }
     (volume := top / "client/var/lib/ciphermq").mkdir(parents=True)
-    guide = (CHART.parents[2] / "docs/guides/kubernetes-client.md").read_text()
+    guide = section("operations/containers", "A client with rotating keys")
     pack, unpack = re.search(r"\$ (tar .*) \| kubectl .* -- (.*)", guide).groups()
     subprocess.run(f"{pack} | (cd {volume} && {unpack})", shell=True, cwd=top, check=True)
 
