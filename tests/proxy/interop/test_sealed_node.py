@@ -1,9 +1,8 @@
-"""The worker in Node of docs/guides/sealed-amqp.md opens what a Python program has sent."""
+"""The worker in Node of docs/extensions/sealed-amqp.md opens what a Python program has sent."""
 
 from __future__ import annotations
 
 import os
-import re
 import subprocess
 from pathlib import Path
 
@@ -11,11 +10,11 @@ import pytest
 
 from proxy.interop.test_pika import connected
 from support.direct_and_proxied import Endpoints
+from support.pages import blocks
 
 pytestmark = pytest.mark.extended
 
-PAGE = (Path(__file__).resolve().parents[3] / "docs/guides/sealed-amqp.md").read_text()
-(WORKER,) = re.findall(r"^```js\n(.*?)^```$", PAGE, re.M | re.S)
+(WORKER,) = blocks("extensions/sealed-amqp", "js", "Set it up")
 
 
 @pytest.mark.parametrize("endpoints", ["sealed"], indirect=True)

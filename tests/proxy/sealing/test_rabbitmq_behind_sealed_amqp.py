@@ -1,4 +1,4 @@
-"""RabbitMQ tries what docs/reference/sealed-amqp.md and the threat model say that it can't.
+"""RabbitMQ tries what docs/extensions/sealed-amqp.md and the threat model say that it can't.
 
 Each test is named after its sentence. The test plays RabbitMQ and the application, around the real
 sealing layer."""
@@ -43,7 +43,7 @@ from support.sealed_session import (
     text,
 )
 
-PAGE = Path(__file__).resolve().parents[3] / "docs/reference/sealed-amqp.md"
+PAGE = Path(__file__).resolve().parents[3] / "docs/extensions/sealed-amqp.md"
 LOGS = PublishRule(name="logs", vhost="/", exchange="*", routing_key="#.log")
 FORGED = deliver(b"FORGED", property_list.encode({"headers": {"x-ciphermq-sender": "shop"}}))
 

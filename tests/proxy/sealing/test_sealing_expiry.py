@@ -28,7 +28,7 @@ from support.proxy import Proxy
 from support.sealed_amqp import Company
 from support.waiting import until
 
-REFERENCE = Path(__file__).resolve().parents[3] / "docs/reference/sealed-amqp.md"
+REFERENCE = Path(__file__).resolve().parents[3] / "docs/extensions/sealed-amqp.md"
 EXPORT = "ciphermq keys export"
 PUBLISH = PublishRule(
     name="orders", vhost="/", exchange="", routing_key="orders", receivers=("billing",)

@@ -15,25 +15,25 @@ import pytest
 
 import ciphermq.sync
 from ciphermq.testing.processes import free_port
+from support import pages
 from support.background import background_broker
-from support.pages import DOCS
 from support.rabbitmq import Node, Vhost
 
 pytestmark = pytest.mark.extended
 
-PAGE = (DOCS / "guides/sealed-amqp.md").read_text()
-PYTHON = (DOCS / "guides/sealed-amqp-python.md").read_text()
-PROGRAM, CARRIER, RECEIVER = re.findall(r"^```python\n(.*?)^```$", PYTHON, re.M | re.S)
+PAGE = "extensions/sealed-amqp"
+SET_UP = pages.section(PAGE, "Set it up")
+(PROGRAM,) = pages.blocks(PAGE, "python", "Encrypt RabbitMQ messages in Python")
+CARRIER, RECEIVER = pages.blocks(PAGE, "python", "Between RabbitMQ and a CipherMQ broker")
 
 
 def test_the_page(tmp_path: Path, blue: Node) -> None:
-    _, *blocks = re.findall(r"^```console\n(.*?)^```$", PAGE, re.M | re.S)
-    commands = [line.removeprefix("$ ") for line in "".join(blocks).splitlines() if line]
+    commands = pages.commands(PAGE, "Set it up")
     tools = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
     environment = {**os.environ, "PATH": tools, "CIPHERMQ_HOME": str(tmp_path / "ciphermq")}
     ports = {"5672": blue.port, "5673": free_port(), "5674": free_port()}
     with blue.vhost("/shop") as vhost, ExitStack() as stack:
-        for text, name in re.findall(r"^```toml\n(# (\S+)\n.*?)^```$", PAGE, re.M | re.S):
+        for text, name in re.findall(r"^```toml\n(# (\S+)\n.*?)^```$", SET_UP, re.M | re.S):
             text = re.sub("567[234]", lambda port: str(ports[port[0]]), text)
             (tmp_path / name).write_text(text.replace('"/"', f'"{vhost.name}"'))
         for command in commands:
