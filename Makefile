@@ -66,7 +66,8 @@ test-postgres: $(VENV)/.dev services ## database and service tests on the oldest
 test-fips: ## FIPS 140 mode, on an OpenSSL from conda-forge that is in it
 	@tests/system/fips/environment .venv/fips
 	@.venv/fips/python/bin/pip --quiet install --root-user-action ignore --editable '.[dev]'
-	@OPENSSL_CONF=.venv/fips/openssl.cnf OPENSSL_MODULES=$$(<.venv/fips/modules) \
+	@export OPENSSL_CONF=.venv/fips/openssl.cnf OPENSSL_MODULES=$$(<.venv/fips/modules); \
+	  .venv/fips/python/bin/python -c 'from ciphermq.crypto import fips; assert fips.active(), "OpenSSL is not in FIPS mode"'; \
 	  .venv/fips/python/bin/python -m pytest --numprocesses auto tests/system/fips \
 	  tests/client/test_{sending,inbox,outbox,reconnecting,replies}.py -k "not cluster" $(ARGS)
 

@@ -78,9 +78,11 @@ if settings().derandomize and hasattr(providers, "_get_local_constants"):
     providers._get_local_constants = lambda: providers._local_constants
 
 
-# Nor may it depend on what is set for somebody's own deployment.
-for name in [each for each in os.environ if each.startswith("CIPHERMQ_")]:
-    del os.environ[name]
+# Nor may it depend on what is set for somebody's own deployment. CIPHERMQ_PURE_PYTHON stays,
+# because it selects which of the proxy's code the suite tests.
+for name in list(os.environ):
+    if name.startswith("CIPHERMQ_") and name != "CIPHERMQ_PURE_PYTHON":
+        del os.environ[name]
 
 # Nor on how it was started. `nohup` and a script's `&` ignore these signals, and every process that
 # a test starts would inherit that. A handler is not inherited.

@@ -22,16 +22,10 @@ from support.released import RELEASES, TODAY, environment
 
 FOLDERS = ("tests/service", "tests/testing", "tests/examples", "tests/client", "tests/cli")
 
-REWRITTEN = {
-    "ciphermq.client.receiving.backlog_sharing": "ciphermq.client.receiving.calls.rebalancing",
-    "ciphermq.client.receiving.call_groups": "ciphermq.client.receiving.calls.shared_transactions",
-}
+REWRITTEN: dict[str, str] = {}
 """Today's names of internal modules that have changed too much for git to see them as renamed."""
 
-RENAMED_CONSTANTS = {
-    "GROUP_COMMIT_TIME": "SHARED_TRANSACTION_TIME",
-    "GROUP_COMMIT_PAUSE": "SHARED_TRANSACTION_PAUSE",
-}
+RENAMED_CONSTANTS: dict[str, str] = {}
 """Today's names of internal constants that the release's tests patch."""
 
 

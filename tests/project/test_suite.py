@@ -80,3 +80,10 @@ def test_released_code_runs_instead_of_todays(each_release: Path) -> None:
         [sys.executable, "-c", program], env=environment(each_release), text=True
     )
     assert Path(found.strip()).is_relative_to(each_release)
+
+
+@pytest.mark.extended
+def test_a_released_command_is_not_forked_from_todays_code(each_release: Path) -> None:
+    command = [sys.executable, "-m", "ciphermq", "--version"]
+    released = subprocess.check_output(command, env=environment(each_release))
+    assert released != subprocess.check_output(command)

@@ -51,6 +51,7 @@ def test_a_lock_is_complete_and_accepted_on_every_python(lock: str) -> None:
             assert lock in ("fuzz", "lowest"), (
                 "`make test-all` has not installed this lock's versions"
             )
+        assert Path(sys.prefix).name != lock, "this environment lacks the versions of its own lock"
         pytest.skip(f"requirements/{lock}.txt is not installed here")
     for name in pins:
         accepted = SpecifierSet(installed[name].metadata.get("Requires-Python", ""))

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import asyncio
 import contextvars
+import inspect
 import os
 import secrets
 import sqlite3
@@ -220,6 +221,9 @@ async def application(
                 app.connection = sqlalchemy.ext.asyncio.AsyncSession(engine)
             stack.push_async_callback(app.do, engine.dispose)
         stack.push_async_callback(app.do, app.connection.close)
+        library = type(app.connection).__module__.partition(".")[0]
+        assert library == driver.removesuffix("-async")
+        assert inspect.iscoroutinefunction(app.connection.close) != app.blocking
         yield app
 
 

@@ -20,7 +20,6 @@ import asyncio
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import ExitStack
-from functools import partial
 
 import pytest
 
@@ -103,10 +102,17 @@ def engine(request: pytest.FixtureRequest) -> Iterator[Engine]:
     monkeypatch.setattr("ciphermq.cluster.engine.browser._POLLS", 1000)
     postgres = request.getfixturevalue("cluster_database")
     in_background = request.getfixturevalue("cluster_cleanup")
+    made: list[Broker] = []
+
+    def make(*arguments: object, **options: object) -> Broker:
+        made.append(ClusterBroker(vhost, postgres, *arguments, **options))
+        return made[-1]
+
     with ExitStack() as stack:
         vhost = stack.enter_context(request.getfixturevalue("blue").vhost())
-        yield partial(ClusterBroker, vhost, postgres)
+        yield make
         # RabbitMQ takes as long to delete a virtual host as most tests take to run.
         in_background(stack.pop_all().close)
     with asyncio.Runner(loop_factory=asyncio.new_event_loop) as runner:
         runner.run(postgres.execute(_DELETE_ROWS))
+    assert made, "this test has not run on the cluster: start its broker with `on=engine`"

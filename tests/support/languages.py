@@ -22,4 +22,6 @@ def language(name: str) -> Iterator[None]:
         if name == "Python":
             for function in FUNCTIONS:
                 patch.setattr(compiled, function, None)
+        in_c = [function for function in FUNCTIONS if getattr(compiled, function) is not None]
+        assert in_c == {"Python": [], "C": list(FUNCTIONS)}[name]
         yield

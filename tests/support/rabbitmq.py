@@ -377,4 +377,6 @@ def newer(rabbitmq_shared: RabbitMQ) -> Node:
     """A RabbitMQ 4 node, if one is installed. `support.newer_rabbitmq` explains how to get it."""
     if "NEWER_RABBITMQ" not in os.environ:
         pytest.skip("No newer RabbitMQ was installed (support/newer_rabbitmq.py says how)")
-    return rabbitmq_shared.start(rabbitmq_supervisor.NEWER)
+    node = rabbitmq_shared.start(rabbitmq_supervisor.NEWER)
+    assert int(node.api("GET", "overview")["rabbitmq_version"].partition(".")[0]) >= 4
+    return node

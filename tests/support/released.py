@@ -58,6 +58,8 @@ def _unpack(commit: str, directory: Path) -> Path:
 
 def environment(source: Path) -> dict[str, str]:
     """The environment in which this interpreter imports `ciphermq` from `source`."""
+    # Python would pass over a wrong folder, and import today's code without any error.
+    assert (source / "ciphermq" / "__init__.py").exists()
     return {**os.environ, "PYTHONPATH": str(source)}
 
 
