@@ -84,13 +84,13 @@ TOPICS = (
     Topic(
         "api-client.md",
         "Client",
-        "A [client](client.md) is one connection to a broker, for asyncio.",
+        "A [client](../client/basics.md) is one connection to a broker, for asyncio.",
         ("connect", "Client", "Guarded"),
     ),
     Topic(
         "api-messages.md",
         "Senders, receivers and messages",
-        "A client makes senders and [receivers](receiving.md), and a receiver delivers messages.",
+        "A client makes senders and [receivers](../client/basics.md#receive), and a receiver delivers messages.",
         ("Sender", "OutgoingMessage", "Receiver", "Message", "Batch", "MessageGap"),
     ),
     Topic(
@@ -119,27 +119,27 @@ TOPICS = (
     Topic(
         "api-identities.md",
         "Identities and groups",
-        "An identity has a client's certificate and keys. The members of a [group](groups.md) "
+        "An identity has a client's certificate and keys. The members of a [group](../client/groups.md) "
         "share a key.",
         ("Identity", "Groups", "V1Peers"),
     ),
     Topic(
         "api-sync.md",
         "Blocking client",
-        "`ciphermq.sync` is the client for [programs without asyncio](../guides/without-async.md).",
+        "`ciphermq.sync` is the client for [programs without asyncio](../client/basics.md#without-async).",
         modules=("ciphermq.sync",),
     ),
     Topic(
         "api-extensions.md",
         "Celery, sealed AMQP and tokens",
-        "Transactional tasks for [Celery](celery.md), [sealed AMQP](sealed-amqp.md) on RabbitMQ, "
-        "and encryption with [a hardware token](tokens.md).",
+        "Transactional tasks for [Celery](../extensions/celery.md), [sealed AMQP](../extensions/sealed-amqp.md) on RabbitMQ, "
+        "and encryption with [a hardware token](../security/tokens.md).",
         modules=("ciphermq.kombu.tasks", "ciphermq.amqp", "ciphermq.hsm"),
     ),
     Topic(
         "api-zeromq.md",
         "ZeroMQ",
-        "[ZeroMQ sockets with TLS](zeromq.md), blocking and for asyncio.",
+        "[ZeroMQ sockets with TLS](../extensions/zeromq.md), blocking and for asyncio.",
         modules=("ciphermq.zmq", "ciphermq.zmq.asyncio"),
     ),
     Topic(
@@ -286,7 +286,7 @@ def api_pages(notice: str = "") -> dict[str, str]:
 
 _INTRODUCTION = """\
 Most programs need only [`Service`](api-service.md).
-[Which API should I use?](../guides/which-api.md) leads to the guides, and
+[Which API should I use?](../start/choosing.md) leads to the guides, and
 [Errors](errors.md) has the classes of `ciphermq.errors`. A `Seconds` argument takes a number of
 seconds or a `datetime.timedelta`.
 """
@@ -299,8 +299,9 @@ class _Writer:
         self._topic = TOPICS[0]
         self._parts: list[str] = []
         self._first_names: dict[object, str] = {}
-        self._explained: dict[str, str] = {}
-        """The name under which each text stands. A blocking twin links there."""
+        self._explained: dict[str, Entry] = {}
+        """The first entry that has each text. A later entry with the same text links there."""
+        self._written: dict[str, Entry] = {}
 
     def write(self, topic: Topic, found: Sequence[Entry]) -> tuple[str, list[str]]:
         """Return the topic's text, and the names that have a heading in it."""
@@ -340,18 +341,42 @@ class _Writer:
         self._parts.append(f"{level} {entry.name}")
         if entry.short_name not in NOT_CONSTRUCTED:
             self._parts.append(f"```text\n{_signature(entry)}\n```")
-        doc = entry.doc
-        parts = [*doc.paragraphs]
-        for section in ("Args", "Returns", "Yields", "Raises", "Cancellation"):
-            if section in doc.items:
-                parts += [f"**{section}**", _list(doc.items[section])]
-            elif section in doc.texts:
-                parts.append(f"**{section}:** {doc.texts[section]}")
-        first = self._explained.setdefault("".join(parts), entry.name)
-        if first != entry.name and len(parts) > 1:
-            link = _link(first, first, self._topic)
-            parts = [parts[0], f"Arguments, result and errors are those of {link}."]
+        parts = _parts(entry.doc)
+        first = self._explained.setdefault("".join(parts), entry)
+        twin = self._written.get(_twin_name(entry.name)) if first is entry else first
+        if twin is not None and (own := _difference(entry.doc, twin.doc)) != parts:
+            link = _link(twin.name, twin.name, self._topic)
+            parts = [*own, f"The rest is as in {link}."]
+        self._written[entry.name] = entry
         self._parts += parts
+
+
+def _twin_name(name: str) -> str:
+    """Return the name of the entry of which `name` is the blocking or the async twin."""
+    return name.replace(".sync.", ".").replace(".asyncio.", ".").removesuffix("_async")
+
+
+def _parts(doc: Docstring) -> list[str]:
+    """Return a docstring as paragraphs of Markdown."""
+    parts = [*doc.paragraphs]
+    for section in ("Args", "Returns", "Yields", "Raises", "Cancellation"):
+        if doc.items.get(section):
+            parts += [f"**{section}**", _list(doc.items[section])]
+        elif section in doc.texts:
+            parts.append(f"**{section}:** {doc.texts[section]}")
+    return parts
+
+
+def _difference(doc: Docstring, twin: Docstring) -> list[str]:
+    """Return the summary of `doc`, and the paragraphs and items that `twin` doesn't have."""
+    paragraphs = [each for each in doc.paragraphs[1:] if each not in twin.paragraphs]
+    items = {name: _changed(rows, twin.items.get(name, {})) for name, rows in doc.items.items()}
+    texts = _changed(doc.texts, twin.texts)
+    return _parts(Docstring(doc.paragraphs[:1] + paragraphs, items, texts))
+
+
+def _changed(texts: dict[str, str], others: dict[str, str]) -> dict[str, str]:
+    return {name: text for name, text in texts.items() if others.get(name) != text}
 
 
 def _is_alias(entry: Entry) -> bool:

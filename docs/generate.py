@@ -91,6 +91,25 @@ def settings_page() -> str:
     )
 
 
+_VALUES = """\
+## Durations, sizes and times
+
+The commands' options and [the broker's settings](settings.md) take these forms. The settings in
+`identity.toml`, such as `every_days`, take only bare numbers.
+
+| value | examples |
+| --- | --- |
+| a duration | `250ms`, `30s`, `5m`, `1h30m`, `2d`, `1w` |
+| a size | `10MB` (powers of 1000), `10MiB` (powers of 1024) |
+| a time | `2027-01-01 08:00` (local time), the same with `Z`, `+02:00` or `Europe/Berlin`, \
+`tomorrow 08:00`, `in 2h`, `2h ago` |
+
+A bare number is seconds or bytes, unless the name of the option or setting has another unit. An
+ambiguous value is refused with the reason: `5M`, `10G`, `1,5`, `08.30`, `03/04/2027`, or a local
+time in the hour in which the clocks change.
+"""
+
+
 def command_page() -> str:
     """Every command with its arguments and options; those that many share, only once."""
     commands = list(_commands(typer.main.get_command(make_app()), None))
@@ -99,7 +118,8 @@ def command_page() -> str:
     dearest = {record[0]: record for record, count in shared.most_common()[::-1] if count > 8}
     dearest = {name: record for name, record in dearest.items() if "--" in name}  # no arguments
     common = [record for record in shared if record in dearest.values()]
-    page = [f"# The command line\n\n{NOTICE}{_statuses()}\n## Options that many commands have\n"]
+    page = [f"# The command line\n\n{NOTICE}{_statuses()}", _VALUES]
+    page.append("## Options that many commands have\n")
     page += _rows(common)
     for usage, text, records in commands:
         page.append(f"\n## {usage[0]}\n\n```\n{' '.join(usage)}\n```\n\n{text}\n")
@@ -330,7 +350,7 @@ All values are sums over all workers.
 ### Prometheus
 
 `--metrics [HOST:]PORT`, `METRICS START port` or `[metrics]` in the file make the proxy serve
-`/metrics`, [health checks and a page for operators](monitoring.md).
+`/metrics`, [health checks and a page for operators](../operations/monitoring.md).
 The metrics have no password;
 the proxy serves them on loopback unless you give another host. The `vhost` label is empty for
 clients that named no virtual host which is mapped. Totals begin at 0 when the proxy starts. After
@@ -510,7 +530,7 @@ def metrics_page() -> str:
 
 
 _BROKER_METRICS = f"""\
-The broker serves these metrics at `/metrics`, for [Prometheus](../guides/monitoring.md).
+The broker serves these metrics at `/metrics`, for [Prometheus](../operations/monitoring.md#monitor-with-prometheus-and-grafana).
 Totals begin at 0 when the broker starts. Metrics with the label `queue` exist for the first
 {HTTP_METRIC_QUEUES:,} queues, and for none with `http.names = false`; the others cover all
 queues.

@@ -15,7 +15,6 @@ from __future__ import annotations
 import ast
 import importlib
 import re
-from collections import defaultdict
 from collections.abc import Iterator
 from pathlib import Path
 from typing import NamedTuple
@@ -62,33 +61,49 @@ OTHER_SIZES = {
 SECONDS_IN = {"day": 86_400, "hour": 3600, "minute": 60, "second": 1}
 BYTES_IN = {"TiB": 2**40, "GiB": 2**30, "MiB": 2**20, "KiB": 2**10, "bytes": 1}
 
-SECTIONS = {
-    "ciphermq.service": "Service",
-    "ciphermq.proxy.migration": "Migrating a virtual host",
-    "ciphermq.proxy": "The AMQP proxy",
-    "ciphermq.zmq": "TLS over ZeroMQ",
-    "ciphermq.v1": "CipherMQ 1.x",
-    "ciphermq.amqp": "Sealed AMQP",
-    "ciphermq.client": "The client",
-    "ciphermq.cluster": "The cluster",
-    "ciphermq.server": "The broker",
-    "ciphermq.protocol.cmq2": "Frames and connections",
-    "ciphermq.protocol": "The sealed batch",
-    "ciphermq.crypto": "Key records and certificates",
-    "ciphermq.transport": "Frames and connections",
-    "ciphermq.tables": "Hash tables in mapped files",
-    "ciphermq._common.audit": "The audit trail",
-    "ciphermq._common.http": "Metrics, health checks and the page",
-    "ciphermq": "Other limits",
-}
-"""The heading for a package's limits; the first match counts. The core's `_common/limits.py` has
-its own headings."""
+PRINTED = {
+    "Services": (
+        "SERVICE_MAX_SIZE", "SERVICE_TIMEOUT", "SERVICE_MAX_CONCURRENCY", "SERVICE_MAX_BATCH",
+        "SERVICE_BACKOFF_PREFETCH", "SERVICE_CLAIM", "SERVICE_HISTORY", "OUTBOX_MESSAGES",
+        "RECEIPTS_KEPT", "INLINE_CHAIN",
+    ),
+    "Messages": (
+        "MAX_PAYLOAD", "PAYLOAD_IN_MEMORY", "PAYLOAD_IDLE", "MAX_TRANSIENT_PAYLOAD", "MAX_HEADERS",
+        "MAX_PROPERTIES", "MAX_RECEIVERS", "MAX_BATCH_MESSAGES", "MAX_NAME", "MAX_CLIENT_ID",
+        "MAX_DELAY", "MAX_REQUEUE_DELAY", "CLOCK_SKEW",
+    ),
+    "The broker": (
+        "MAX_QUEUES", "MAX_EXCHANGES", "MAX_BINDINGS", "MAX_TARGETS", "MAX_QUEUE_MESSAGES",
+        "MAX_QUEUE_BYTES", "MAX_QUEUE_TTL", "MAX_TRIES", "MAX_QUEUE_TRIES", "MAX_DEAD_REASON",
+        "MAX_DEAD_DETAIL", "DEDUP_WINDOW", "MAX_CLIENTS", "MAX_CONNECTIONS",
+        "MAX_CONNECTIONS_PER_CLIENT", "MAX_CONSUMERS_PER_CONNECTION", "MAX_UNACKED_BATCHES",
+        "TRANSIENT_QUEUE_BYTES", "TRANSIENT_BYTES", "JOURNAL_RESERVE", "HTTP_METRIC_QUEUES",
+        "HTTP_LINK_LIFETIME", "HTTP_LOGIN_LIFETIME",
+    ),
+    "Keys, certificates and files": (
+        "MAX_GROUPS", "MAX_GROUP_MEMBERS", "MAX_FORMER_KEYS", "MAX_KEY_RECORD_LIFETIME",
+        "MAX_RETENTION_DAYS", "MAX_CHAIN", "MAX_CRL", "RENEWAL_GRACE", "MAX_PIN", "TOKEN_TIMEOUT",
+        "KEY_SERVICE_TIMEOUT", "MAX_KEY_SERVICE_OUTPUT", "MAX_IDENTITY_FILE", "MAX_CONFIG_FILE",
+        "MAX_PASSPHRASE_FILE",
+    ),
+    "CipherMQ 1.x": (
+        "MAX_V1_TEXT", "MAX_V1_MESSAGE", "MAX_V1_BATCH", "MAX_V1_ID", "V1_WINDOW",
+    ),
+    "The AMQP proxy and sealed AMQP": (
+        "AMQP_FRAME", "AMQP_MESSAGE", "AMQP_MAX_AGE", "PROXY_WORKERS", "MAX_PROXY_ENTRIES",
+        "MAX_PROXY_FARM", "MAX_PROXY_LISTENERS", "MAX_PROXY_CERTIFICATES", "MAX_PROXY_NAME",
+    ),
+    "TLS over ZeroMQ": (
+        "MAX_ZMQ_MESSAGE", "MAX_PARTS", "MAX_HOPS", "MAX_ZMQ_SESSIONS", "ZMQ_IDLE",
+    ),
+}  # fmt: skip
+"""The limits that a user can run into, by the page's headings. The other limits tune the code, and
+have their reasons only in their docstrings."""
 
 
 class Limit(NamedTuple):
     """One row of the reference. `reason` is empty if the source gives none."""
 
-    section: str
     module: str
     name: str
     value: float
@@ -126,12 +141,6 @@ def _limits_in(path: Path) -> Iterator[Limit]:
     module = ".".join(path.relative_to(PACKAGE.parent).with_suffix("").parts)
     source = path.read_text(encoding="utf-8")
     lines = source.splitlines()
-    section = next(title for name, title in SECTIONS.items() if module.startswith(f"{name}."))
-    headings = [
-        (number, line.strip("# -"))
-        for number, line in enumerate(lines, 1)
-        if module == "ciphermq._common.limits" and line.startswith("# ---")
-    ]
     body = ast.parse(source).body
     for node, following in zip(body, [*body[1:], None], strict=False):
         if not isinstance(node, ast.AnnAssign) or (name := ast.unparse(node.target)) in UNITS:
@@ -142,12 +151,9 @@ def _limits_in(path: Path) -> Iterator[Limit]:
         value = getattr(importlib.import_module(module), name)
         if not isinstance(value, int | float):
             continue
-        while headings and headings[0][0] < node.lineno:
-            heading = headings.pop(0)[1]
-            section = heading[:1].upper() + heading[1:]
         reason = ast.literal_eval(following.value) if isinstance(following, ast.Expr) else ""
         value_with_unit = _with_unit(name, value, node)
-        yield Limit(section, module, name, value, value_with_unit, " ".join(reason.split()))
+        yield Limit(module, name, value, value_with_unit, " ".join(reason.split()))
 
 
 def collect() -> list[Limit]:
@@ -159,15 +165,14 @@ def collect() -> list[Limit]:
 
 def limits_page(notice: str = "") -> str:
     """Return the page "Fixed limits", with `notice` below its title and a table for each part."""
-    sections = defaultdict(list)
-    for limit in collect():
-        if limit.reason:
-            sections[limit.section].append(limit)
+    # If two modules use the same name, the page prints the first, so the core's shared limit wins.
+    by_name = {limit.name: limit for limit in reversed(collect())}
     page = [
-        f"# Fixed limits\n\n{notice}These limits are constants in the code.",
+        f"# Fixed limits\n\n{notice}These are the limits and defaults that you can run into.",
         "[The broker's settings](settings.md) lists those that you can change.",
     ]
-    for title, rows in sorted(sections.items(), key=lambda each: each[0] != "Service"):
+    for title, names in PRINTED.items():
+        rows = [by_name[name] for name in names]
         page += ["", f"## {title}", "", "| limit | value | why |", "| --- | --- | --- |"]
         page += [f"| `{row.name}` | {row.value_with_unit} | {row.reason} |" for row in rows]
     return "\n".join(page) + "\n"

@@ -18,15 +18,21 @@ def found() -> list[Limit]:
 
 
 def test_limits_are_found_in_shared_modules_and_above_their_users(found: list[Limit]) -> None:
-    places = {(limit.section, limit.module, limit.name) for limit in found}
+    places = {(limit.module, limit.name) for limit in found}
     assert places >= {
-        ("The sealed batch", "ciphermq._common.limits", "MAX_RECEIVERS"),
-        ("The AMQP proxy", "ciphermq.proxy.limits", "AMQP_FRAME"),
-        ("The AMQP proxy", "ciphermq.proxy.main", "PROXY_WORKERS"),
-        ("TLS over ZeroMQ", "ciphermq.zmq.protocol.packet", "MAX_HOPS"),
+        ("ciphermq._common.limits", "MAX_RECEIVERS"),
+        ("ciphermq.proxy.limits", "AMQP_FRAME"),
+        ("ciphermq.proxy.main", "PROXY_WORKERS"),
+        ("ciphermq.zmq.protocol.packet", "MAX_HOPS"),
     }
     assert "FRAME_ERROR" not in {limit.name for limit in found}  # a reply code
     assert "\n| `AMQP_FRAME` | 128 KiB | " in limits_page()
+
+
+def test_the_page_gives_a_reason_for_each_limit_and_leaves_out_tuning() -> None:
+    page = limits_page()
+    assert "|  |" not in page
+    assert "KEPT_MEMORY" not in page
 
 
 @pytest.mark.parametrize(
