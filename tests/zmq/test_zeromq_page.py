@@ -1,4 +1,4 @@
-"""The programs of the pages on ZeroMQ run as they stand, with their certificates."""
+"""The programs of the page on ZeroMQ run as they stand, with their certificates."""
 
 from __future__ import annotations
 
@@ -28,8 +28,7 @@ from support import pages
 
 pytestmark = pytest.mark.extended
 
-REFERENCE = pages.DOCS / "reference/zeromq.md"
-PAGES = [*pages.DOCS.glob("guides/zeromq*.md"), REFERENCE]
+PAGE = pages.DOCS / "extensions/zeromq.md"
 SOON = 60.0
 PASSPHRASES = dict.fromkeys(
     ("CIPHERMQ_PASSPHRASE", "CIPHERMQ_IDENTITY_PASSPHRASE"), "correct horse"
@@ -42,8 +41,7 @@ def _seal_cheaply(phrase: bytes, secret: bytes, label: bytes, cost: object = Non
 
 def blocks(language: str, heading: str) -> list[str]:
     """The page's code in `language` between `heading` and the next one."""
-    (page,) = (each for each in PAGES if f"# {heading}\n" in each.read_text())
-    return pages.blocks(page, language, heading)
+    return pages.blocks(PAGE, language, heading)
 
 
 class Machine:
@@ -173,7 +171,7 @@ def test_hops_between(machine: Machine) -> None:
     (first,), (second,) = blocks("python", "A device"), blocks("python", "Devices between")
     second = second.replace("tcp://127.0.0.1:5555", f"tcp://127.0.0.1:{machine.ports['7444']}")
     with machine.running(service), machine.running(first, "7444"), machine.running(second, "5556"):
-        through = client.replace('bank.connect("tcp://127.0.0.1:5555")', _connect_in(REFERENCE))
+        through = client.replace('bank.connect("tcp://127.0.0.1:5555")', _connect_in(PAGE))
         assert through != client
         assert machine.run(through).endswith("1204.50 EUR\n")
 
@@ -199,7 +197,7 @@ def test_renewing_and_revoking(machine: Machine, tmp_path: Path) -> None:
         own.commands("Renew and revoke without a restart")
         router.renew(server_context(**files))
         (ending,) = blocks("python", "Renew and revoke without a restart")
-        exec(compile(ending, str(REFERENCE), "exec"), {"router": router})
+        exec(compile(ending, str(PAGE), "exec"), {"router": router})
         assert not peer.alive
         with pytest.raises(ConnectionLost):
             dealer.recv(timeout=SOON)
@@ -215,7 +213,7 @@ _FILES = {
 
 
 def test_programs_import_what_they_use() -> None:
-    text = "".join(page.read_text() for page in PAGES)
+    text = PAGE.read_text()
     found = re.findall(r"^```python\n(.*?)^```$", text, re.MULTILINE | re.DOTALL)
     for program in found:
         tree = ast.parse(program)
