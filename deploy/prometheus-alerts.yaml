@@ -9,6 +9,7 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations:
+          runbook: docs/runbooks/alerts.md#a-process-doesnt-answer
           summary: "The broker at {{ $labels.instance }} doesn't answer"
           action: "Clients keep their messages and wait. Start the broker and read its log."
       - alert: CipherMQNotReady
@@ -16,6 +17,7 @@ groups:
         for: 2m
         labels: {severity: critical}
         annotations:
+          runbook: docs/operations/monitoring.md#when-a-broker-is-not-ready
           summary: "The broker at {{ $labels.instance }} serves no clients"
           action: "`ciphermq health` says why: an expired certificate, a full disk, RabbitMQ."
       - alert: CipherMQDiskFillsUp
@@ -23,6 +25,7 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
+          runbook: docs/runbooks/broker-data.md#the-disk-is-full
           summary: "{{ $value | humanizePercentage }} of the journal's disk is free at {{ $labels.instance }}"
           action: "A full disk refuses every message. Find the fullest queue, or enlarge the disk."
       - alert: CipherMQSlowDisk
@@ -30,6 +33,7 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
+          runbook: docs/runbooks/alerts.md#confirms-are-slow-or-missing
           summary: "One in 100 writes takes over {{ $value | humanizeDuration }} at {{ $labels.instance }}"
           action: "Each confirmation waits for the disk. Look for other programs that write there."
       - alert: CipherMQConfirmsNothing
@@ -40,6 +44,7 @@ groups:
         for: 2m
         labels: {severity: critical}
         annotations:
+          runbook: docs/runbooks/alerts.md#confirms-are-slow-or-missing
           summary: "Senders wait at {{ $labels.instance }}, and nothing is confirmed"
           action: "The disk hangs, or in a cluster most RabbitMQ nodes of a queue are down."
       - alert: CipherMQQueueWithoutConsumer
@@ -51,6 +56,7 @@ groups:
         for: 1m
         labels: {severity: warning}
         annotations:
+          runbook: docs/runbooks/queues.md#why-is-my-queue-stuck
           summary: "{{ $value }} messages wait in {{ $labels.queue }}, and no receiver is connected"
           action: "Start the queue's receiver. Silence the queue if its receiver comes only at times."
       - alert: CipherMQQueueFallsBehind
@@ -61,6 +67,7 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
+          runbook: docs/runbooks/queues.md#why-is-my-queue-stuck
           summary: "The first message in {{ $labels.queue }} has waited for {{ $value | humanizeDuration }}"
           action: "The receivers are too slow or stand still. The page says what holds the queue up."
       - alert: CipherMQQueueStuck
@@ -72,6 +79,7 @@ groups:
         for: 6m
         labels: {severity: warning}
         annotations:
+          runbook: docs/runbooks/queues.md#why-is-my-queue-stuck
           summary: "A message in {{ $labels.queue }} is not done after {{ $value | humanizeDuration }}"
           action: "A handler hangs, or requeues it again and again. See the page and the worker's log."
       - alert: CipherMQQueuePaused
@@ -79,6 +87,7 @@ groups:
         for: 1h
         labels: {severity: warning}
         annotations:
+          runbook: docs/runbooks/queues.md#pause-the-queue-during-a-repair
           summary: "{{ $labels.queue }} has been paused for an hour"
           # A client chooses its queues' names, so a shell must take each as one plain word.
           action: >-
@@ -88,12 +97,14 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
+          runbook: docs/runbooks/alerts.md#a-client-reports-a-problem
           summary: "The client {{ $labels.client }} needs a person: {{ $labels.what }}"
           action: "Its log has the cause, and `ciphermq identity show` there warns of its state directory."
       - alert: CipherMQKeyServiceFails
         expr: ciphermq_key_service_available == 0
         labels: {severity: critical}
         annotations:
+          runbook: docs/security/secrets.md#when-the-service-is-down-or-refuses
           summary: "{{ $labels.setting }} gives no secret at {{ $labels.instance }}"
           action: "The broker serves, but can't start again: don't restart it. `ciphermq status` has the cause."
       - alert: CipherMQDeadLetters
@@ -105,6 +116,7 @@ groups:
           ) > 0
         labels: {severity: warning}
         annotations:
+          runbook: docs/runbooks/queues.md#dead-letters
           summary: "New dead letters at {{ $labels.instance }}: {{ $labels.reason }}"
           action: "`ciphermq dead list` names their queues. If a sender's keys wait for them, its `outbox status` prints the commands."
       - alert: CipherMQCertificateEnds
@@ -116,12 +128,14 @@ groups:
         for: 1h
         labels: {severity: warning}
         annotations:
+          runbook: docs/runbooks/alerts.md#a-certificate-expires-soon
           summary: "{{ $value | humanize }} days left at {{ $labels.instance }}: {{ $labels.what }}"
           action: "`ciphermq status` says what expires, for which clients, and which command renews it."
       - alert: CipherMQRenewalStopped
         expr: ciphermq_renewal_age_seconds > 6 * 3600 unless ciphermq_uptime_seconds < 2 * 3600
         labels: {severity: critical}
         annotations:
+          runbook: docs/runbooks/certificates.md#the-renewal-timer-has-stopped
           summary: "The CA's timer has not reached {{ $labels.instance }} for {{ $value | humanizeDuration }}"
           action: "Traffic stops when the CRL expires. Run `ciphermq ca renew` on the CA's machine."
 
@@ -133,6 +147,7 @@ groups:
         expr: ciphermq_rabbitmq_policy_hazard{effect="loss"} > 0
         labels: {severity: critical}
         annotations:
+          runbook: docs/operations/monitoring.md#rabbitmqs-policies
           summary: "{{ $labels.key }} in RabbitMQ's {{ $labels.kind }} {{ $labels.policy }} can lose confirmed messages"
           action: "Remove the key from the policy. `ciphermq config check` names the queues."
       - alert: CipherMQPolicyInterferes
@@ -142,6 +157,7 @@ groups:
           unless ciphermq_rabbitmq_policy_hazard{effect="loss"} > 0
         labels: {severity: warning}
         annotations:
+          runbook: docs/operations/monitoring.md#rabbitmqs-policies
           summary: "{{ $labels.key }} in RabbitMQ's {{ $labels.kind }} {{ $labels.policy }} is a risk: {{ $labels.effect }}"
           action: "Remove the key from the policy. `ciphermq config check` says what it does."
       - alert: CipherMQPoliciesUnreadable
@@ -149,6 +165,7 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
+          runbook: docs/operations/monitoring.md#rabbitmqs-policies
           summary: "The server at {{ $labels.instance }} can't read RabbitMQ's policies"
           action: "A policy that loses messages would go unnoticed. `ciphermq config check` says why."
       - alert: CipherMQQueueRecreated
@@ -159,12 +176,14 @@ groups:
           or (ciphermq_queues_recreated_total > 0 and ciphermq_uptime_seconds < 3600)
         labels: {severity: critical}
         annotations:
+          runbook: docs/reference/cluster.md#when-something-is-wrong
           summary: "A queue was gone from RabbitMQ, and its messages are lost"
           action: "The log of {{ $labels.instance }} names it. Find who deleted it, or a policy with `expires`."
       - alert: CipherMQSilentReplica
         expr: increase(ciphermq_silent_replicas_total[1h]) > 0
         labels: {severity: warning}
         annotations:
+          runbook: docs/reference/cluster.md#after-a-full-disk
           summary: "A RabbitMQ node did not deliver a queue to {{ $labels.instance }}"
           action: "The server's log names the node. Free space on its disk, and restart it."
       - alert: CipherMQDatabaseUnavailable
@@ -172,6 +191,7 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations:
+          runbook: docs/reference/cluster.md#when-postgresql-is-down
           summary: "PostgreSQL is unreachable or read-only for {{ $labels.instance }}"
           action: "New keys, declarations and large payloads wait. Start it, or promote a standby."
 
@@ -182,6 +202,7 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations:
+          runbook: docs/runbooks/alerts.md#a-process-doesnt-answer
           summary: "The proxy at {{ $labels.instance }} doesn't answer"
           action: "Start it and read its log."
       - alert: CipherMQProxyBackendDown
@@ -189,6 +210,7 @@ groups:
         for: 2m
         labels: {severity: critical}
         annotations:
+          runbook: docs/extensions/proxy.md#monitor
           summary: "The proxy at {{ $labels.instance }} avoids the broker {{ $labels.backend }}"
           action: "Connections to it fail. New sessions go to the farm's other brokers, if it has any."
       - alert: CipherMQProxyRefusesMessages
@@ -202,6 +224,7 @@ groups:
           ) > 0
         labels: {severity: warning}
         annotations:
+          runbook: docs/extensions/sealed-amqp.md#refused-messages
           summary: "The proxy at {{ $labels.instance }} can't open messages of {{ $labels.queue }}"
           action: "They are in the queue for refused messages, each with its reason."
       - alert: CipherMQProxySealingExpires
@@ -209,6 +232,7 @@ groups:
         for: 15m
         labels: {severity: warning}
         annotations:
+          runbook: docs/extensions/sealed-amqp.md#renew-and-revoke
           summary: "Sealing at {{ $labels.instance }} stops when the {{ $labels.what }} of {{ $labels.name }} expires"
           action: "The proxy's log has the date and the remedy, often `ciphermq keys export`."
       - alert: CipherMQProxyWorkersRefuse
@@ -216,12 +240,14 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
+          runbook: docs/extensions/proxy.md#monitor
           summary: "Not all workers of the proxy at {{ $labels.instance }} take connections"
           action: "They have as many sessions as the limit of open files allows: raise LimitNOFILE."
       - alert: CipherMQProxyWorkerDied
         expr: increase(ciphermq_proxy_worker_restarts_total[15m]) > 0
         labels: {severity: warning}
         annotations:
+          runbook: docs/extensions/proxy.md#monitor
           summary: "A worker of the proxy at {{ $labels.instance }} died, and its clients were cut off"
           action: "Its log says why."
 
@@ -233,6 +259,7 @@ groups:
         for: 2m
         labels: {severity: critical}
         annotations:
+          runbook: docs/runbooks/alerts.md#a-process-doesnt-answer
           summary: "The service at {{ $labels.instance }} doesn't answer"
           action: "Its messages wait in its queues and its Outbox. Start it and read its log."
       - alert: CipherMQServiceNotReady
@@ -240,6 +267,7 @@ groups:
         for: 2m
         labels: {severity: critical}
         annotations:
+          runbook: docs/services/workers.md#health-and-metrics
           summary: "The service at {{ $labels.instance }} can't handle or send messages"
           action: "/health/ready says why: its database, the broker, its hardware token, a queue or a binding."
       - alert: CipherMQServiceMissesMessages
@@ -252,6 +280,7 @@ groups:
           )
         labels: {severity: critical}
         annotations:
+          runbook: docs/client/gaps.md
           summary: "Messages for {{ $labels.queue }} have not reached the service at {{ $labels.instance }}"
           action: "The log's lines with `gap:` name the sender. Only messages with receipts are sent again."
       - alert: CipherMQServiceRejectsMessages
@@ -263,6 +292,7 @@ groups:
           )
         labels: {severity: warning}
         annotations:
+          runbook: docs/runbooks/queues.md#dead-letters
           summary: "The service at {{ $labels.instance }} has rejected messages of {{ $labels.queue }}: {{ $labels.reason }}"
           action: >-
             Its log has the cause. Correct that, then put all dead letters of this queue back with
@@ -272,6 +302,7 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
+          runbook: docs/runbooks/outbox.md#find-the-cause
           summary: "{{ $labels.receiver }} returns no receipts to the service at {{ $labels.instance }}"
           action: "The receiver is down, its handler fails or is slow, or its `senders` lack this service. Read its log."
 
@@ -283,6 +314,7 @@ groups:
         for: 2m
         labels: {severity: critical}
         annotations:
+          runbook: docs/runbooks/alerts.md#a-process-doesnt-answer
           summary: "The relay at {{ $labels.instance }} can't send"
           action: "Messages stay in the Outbox. The relay's log and /health/ready say why."
       - alert: CipherMQRelayStalled
@@ -291,6 +323,7 @@ groups:
         for: 2m
         labels: {severity: warning}
         annotations:
+          runbook: docs/runbooks/outbox.md#a-stall
           summary: "The Outbox of {{ $labels.instance }} has had no confirm for {{ $value | humanizeDuration }}"
           action: "The active relay's log has the reason, such as a full queue, a full disk or an alarm of RabbitMQ."
       - alert: CipherMQOutboxStuck
@@ -298,6 +331,7 @@ groups:
         for: 1m
         labels: {severity: warning}
         annotations:
+          runbook: docs/runbooks/outbox.md#find-the-cause
           summary: "A message has waited for {{ $value | humanizeDuration }} in the Outbox of {{ $labels.instance }}"
           action: >-
             At the sender, `ciphermq outbox status "$DATABASE_URL"` names the receiver, and prints the commands for each stuck key.
@@ -306,6 +340,7 @@ groups:
         expr: ciphermq_outbox_failed_messages{code!~"cancelled|batch-expired|reader-revoked"} > 0
         labels: {severity: warning}
         annotations:
+          runbook: docs/runbooks/outbox.md#failed-messages
           summary: "{{ $value }} messages have failed as {{ $labels.code }} in the Outbox of {{ $labels.instance }}"
           action: >-
             At the sender, `ciphermq outbox failed "$DATABASE_URL"` lists them. Correct the cause, then run
@@ -315,6 +350,7 @@ groups:
         expr: ciphermq_outbox_left_out_messages > 0
         labels: {severity: warning}
         annotations:
+          runbook: docs/runbooks/outbox.md#a-revoked-reader
           summary: "The revoked reader {{ $labels.reader }} has missed {{ $value }} messages of {{ $labels.instance }}"
           action: >-
             Give the reader a new key and confirm it, or take it out of `to`. Once `ciphermq outbox failed "$DATABASE_URL"` at the

@@ -82,6 +82,17 @@ def test_the_figures_of_the_readme_are_on_the_speed_page() -> None:
     assert stated - set(figure.findall((ROOT / "docs/reference/speed.md").read_text())) == set()
 
 
+def test_each_alert_names_the_runbook_that_the_manual_links_to() -> None:
+    page = ROOT / "docs/runbooks/alerts.md"
+    linked = {}
+    for name, path, anchor in re.findall(r"\[`(CipherMQ\w+)`\]\(([^)#]*)(.*?)\)", page.read_text()):
+        runbook = (page.parent / path).resolve() if path else page
+        linked[name] = [name_of(runbook) + anchor]
+    _, *rules = (ROOT / "deploy/prometheus-alerts.yaml").read_text().split("- alert: ")
+    assert rules
+    assert {rule.split()[0]: re.findall(r" runbook: (\S+)", rule) for rule in rules} == linked
+
+
 def test_the_map_has_every_package() -> None:
     text = (ROOT / "docs/internals/design.md").read_text()
     packages = {path.parent.name for path in (ROOT / "src/ciphermq").glob("*/__init__.py")}

@@ -1,5 +1,5 @@
 """Four faults at once, with real parts: page, metrics and alerts each say what
-docs/reference/alerts.md promises. With ``SCREENSHOTS=docs/images`` the run
+docs/runbooks/alerts.md promises. With ``SCREENSHOTS=docs/images`` the run
 makes that page's screenshots."""
 
 from __future__ import annotations
@@ -130,7 +130,7 @@ def test_page_metrics_and_alerts_say_each_fault(tmp_path: Path, rabbitmq_shared:
             asyncio.run(connect(url))
 
         promised = ROW.findall(
-            section(DOCS / "reference/alerts.md", "What to look at when something fails")
+            section(DOCS / "runbooks/alerts.md", "What to look at when something fails")
         )
         assert len(promised) == 4
         for query, alert in promised:

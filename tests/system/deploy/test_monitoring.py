@@ -114,13 +114,6 @@ def test_the_dashboard_counts_each_message_once(
     assert made.returncode == 0, made.stdout + made.stderr
 
 
-def test_the_manual_lists_every_alert() -> None:
-    page = (DEPLOY.parent / "docs/reference/alerts.md").read_text()
-    assert set(re.findall(r"alert: (\w+)", RULES.read_text())) == set(
-        re.findall(r"`(CipherMQ\w+)`", page)
-    )
-
-
 def test_prometheus_reads_a_broker_and_answers_every_query(tmp_path: Path) -> None:
     program("prometheus")
     deployment = make_deployment(tmp_path / "deployment", ["alice", "bob"])
