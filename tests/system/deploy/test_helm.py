@@ -20,9 +20,9 @@ import ciphermq
 from ciphermq.cli.main import run
 from ciphermq.server.settings import load_server_settings
 from ciphermq.testing.processes import CommandProcess, free_port
+from support import pages
 from support.deployment import Deployment, make_deployment
 from support.mounts import project, secret_of
-from support.pages import section
 from support.rabbitmq import blue
 from support.tools import tool
 
@@ -229,7 +229,7 @@ def copy_rotating_keys(node):
         each.name: each.read_bytes() for each in Path(mount[0]).iterdir()
     }
     (volume := top / "client/var/lib/ciphermq").mkdir(parents=True)
-    guide = section("operations/containers", "A client with rotating keys")
+    guide = pages.section("operations/containers", "A client with rotating keys")
     pack, unpack = re.search(r"\$ (tar .*) \| kubectl .* -- (.*)", guide).groups()
     subprocess.run(f"{pack} | (cd {volume} && {unpack})", shell=True, cwd=top, check=True)
 
