@@ -454,3 +454,31 @@ async def test_a_key_does_not_go_on_after_a_reject_that_the_broker_refuses(
     await running
     assert calls == ["a1", "a1", "a1", "a1", "a2"]
     assert attempts[1] < attempts[2] < attempts[3], "the back-off grows"
+
+
+async def test_failing_keys_do_not_starve_a_newer_key(bob: Client, worker: Worker) -> None:
+    failing = "abcdefghijklmnopqrst"
+    await send(bob, *failing)
+
+    async def handle(message: Message) -> None:
+        if message.text != "z":
+            await asyncio.sleep(0.01)
+            message.release(0.001)
+
+    await send(bob, "z")
+    await start(worker, handle, limit=3 * len(failing))
+    assert "z" in worker.seen[: 2 * len(failing)]
+    assert worker.seen.count("a") > 1
+
+
+async def test_a_backlog_of_other_keys_does_not_starve_a_retry(bob: Client, worker: Worker) -> None:
+    await send(bob, "a", *(f"b{number}" for number in range(60)))
+
+    async def handle(message: Message) -> None:
+        await asyncio.sleep(0.01)
+        if message.text == "a" and not message.redeliveries:
+            message.release(0.001)
+
+    worker.receiver_options["prefetch"] = 8
+    await start(worker, handle, limit=50)
+    assert worker.seen.count("a") == 2

@@ -1,4 +1,4 @@
-"""Handles CONSUME, FETCH, CREDIT, ACK and NACK, and sends DELIVER.
+"""Handles CONSUME, FETCH, CREDIT, ACK, NACK and WAITING, and sends DELIVER.
 
 The engine treats a connection as one owner, however many consumers it has. When the connection
 ends, its unacked messages return to their queues.
@@ -40,6 +40,7 @@ from ciphermq.protocol.cmq2.frames import (
     Nack,
     Ok,
     ReadPiece,
+    Waiting,
 )
 from ciphermq.server.access.policy import Action, Resource, ResourceKind
 from ciphermq.server.client_session import ListedConsumer
@@ -419,6 +420,11 @@ class ConsumerHandler:
             delay_ms=frame.delay_ms,
             tried=frame.tried,
         )
+
+    def note_waiting(self, frame: Waiting) -> None:
+        """Handle a WAITING; do nothing unless this connection holds that stored batch."""
+        if frame.tag < FIRST_TAG and frame.tag in self._held:
+            self._context.engine.note_waiting(self, frame.tag, _bits(frame.bitmap))
 
     def _acked(
         self, number: int, settled: SentDelivery | None, outcome: asyncio.Future[None]

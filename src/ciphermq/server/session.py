@@ -102,6 +102,7 @@ class Session:
             FrameType.ACK: self.consuming.ack,
             FrameType.CREDIT: self.consuming.credit,
             FrameType.NACK: self._on_nack,
+            FrameType.WAITING: self.consuming.note_waiting,
             FrameType.HELLO: self._on_hello,
             FrameType.CLOSE: self._on_close,
         }
@@ -168,6 +169,7 @@ class Session:
                 takes_updates=True,
                 takes_pauses=True,
                 takes_dead_ids=True,
+                takes_waiting=True,
                 takes_transient=context.transient.enabled,
                 store_id=context.lost_names.store_id,
                 awaits_records=context.lost_names.awaits_records_of(self.client),

@@ -502,3 +502,38 @@ def test_the_rest_of_a_batch_does_not_die_with_the_one_that_hangs() -> None:
         if not rig.info().batches:
             break
     assert rig.dead() == [(1, 1 << 20, "timeout")]
+
+
+@pytest.mark.parametrize("is_superseded", [False, True])
+def test_crashes_count_only_against_messages_that_do_not_wait(is_superseded: bool) -> None:
+    rig = Rig()
+    rig.queue()
+    for _ in range(40):  # more than the oldest deliveries that a crash is blamed on
+        rig.publish(count=2)
+    _, connection = rig.consume(name="worker")
+    *waiting, last = rig.deliveries()
+    for held in waiting:
+        rig.broker.note_waiting(connection, held.tag, None)
+    rig.broker.note_waiting(connection, last.tag, 0b01)
+    if is_superseded:
+        rig.consume(name="worker", credit=0)
+    rig.broker.release(connection, rig.now, lost=True)
+    assert not any(held.entry.crashes for held in waiting)
+    assert last.entry.crashes == {1: 0b10}
+    assert rig.info().messages_ready == 80
+
+
+def test_a_candidate_that_only_waits_is_cleared_and_holds_up_nothing() -> None:
+    rig = Rig()
+    rig.queue()
+    rig.publish(count=2)
+    die(rig, 3)
+    rig.publish()
+    _, connection = rig.consume()
+    (held,) = rig.deliveries()
+    rig.broker.note_waiting(connection, held.tag, 0b01)
+    assert not rig.deliveries()  # the delivery's other message is still a candidate
+    rig.ack(held, 1)
+    assert numbers(rig.deliveries()) == [2]
+    rig.restart()
+    assert die(rig) == [Lost(1, 0b01, False), Lost(2, 1, False)]

@@ -7,7 +7,7 @@ from collections import Counter
 import pytest
 
 from ciphermq.protocol import bitmap
-from ciphermq.server.broker import queues
+from ciphermq.server.broker import ages, queues
 from support.broker_rig import Connection, Rig, numbers
 
 
@@ -86,3 +86,16 @@ def test_a_due_retry_expires() -> None:
 
 def test_a_due_retry_moves_to_another_engine() -> None:
     assert len(with_due_retry().broker.take_out("q", 10, 1 << 20)) == 3
+
+
+@pytest.mark.parametrize(("delay", "is_planned"), [(60, False), (61, True), (3600, True)])
+def test_a_long_pause_does_not_count_towards_the_age(delay: int, is_planned: bool) -> None:
+    rig = Rig()
+    rig.queue()
+    rig.publish()
+    queue, published_ms = rig.broker.state.queue("q"), rig.now
+    rig.nack(*rig.fetch(Connection()), delay=delay, tried=False)
+    assert ages.oldest_message_ms(queue) == (0 if is_planned else published_ms)
+    rig.advance(delay + 5)
+    since_ms = published_ms + delay * 1000 if is_planned else published_ms
+    assert ages.oldest_message_ms(queue) == rig.info().oldest_ms == since_ms

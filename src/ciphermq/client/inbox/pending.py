@@ -397,6 +397,9 @@ class PendingDelivery:
             at = self._kept.now() + delay if delay else 0.0
             self._kept.deliver_at(at, self._seq, self._origin, bits)
 
+    def note_waiting(self, bits: Bitmap) -> None:
+        """Do nothing, because the broker no longer has these messages."""
+
     def release(self, bits: Bitmap) -> None:
         """Leave these messages to the next receiver."""
         self._kept.deliver_at(0.0, self._seq, self._origin, bits)

@@ -386,6 +386,10 @@ class FileDelivery:
         self._delivery.requeue_later(bits, delay=delay, tried=tried)
         self._assembly.close()
 
+    def note_waiting(self, bits: Bitmap) -> None:
+        """See `acks.DeliveryHolder`."""
+        self._delivery.note_waiting(bits)
+
     def release(self, bits: Bitmap) -> None:
         """Release the message, and keep the file for the next receiver on this machine."""
         self._delivery.release(bits)

@@ -106,6 +106,11 @@ class ReceiveLoop:
         """Whether the receiver is suspended or stopping, so that no further message may start."""
         return self.suspended or self.source.stopping
 
+    @property
+    def has_arrivals(self) -> bool:
+        """Whether deliveries have arrived that `next_step` has yet to move into the buffer."""
+        return bool(self.source.ready or self._arrivals.waiting or self.buffer.unadmitted)
+
     def next_step(self, deadline: float | None, longest_wait: float | None = None) -> Step | None:
         """Decide how to fill the buffer, and return a coroutine if that needs a wait.
 

@@ -528,6 +528,9 @@ class ThreadDelivery:
 
         self._call(requeue_later)
 
+    def note_waiting(self, bits: Bitmap) -> None:
+        self._call(self._delivery.note_waiting, bits)
+
     def release(self, bits: Bitmap) -> None:
         self._call(self._delivery.release, bits)
 

@@ -678,6 +678,11 @@ class RabbitEngine:
             reader.adjust()
         self._dispatch.wake()
 
+    def note_waiting(self, owner: object, tag: int, bits: Bitmap | None) -> None:
+        """Don't blame these unacked messages for a crash, because they only wait in the client."""
+        self._broker.note_waiting(owner, tag, bits)
+        self._dispatch.wake()
+
     def resume(self, sink: EngineSink) -> None:
         """Resume deliveries to a client whose connection's send buffer has drained."""
         self._dispatch.resume(sink.owner)

@@ -80,6 +80,7 @@ class FrameType(IntEnum):
     DEAD_READ = 43
     DEAD_REDRIVE = 44
     DEAD_DROP = 45
+    WAITING = 46
 
 
 class ConfirmKind(IntEnum):
@@ -211,6 +212,8 @@ class Hello(Packed, frozen=True):
     """Client only: whether it has further addresses to try. If so, a server that is cut off from
     its cluster refuses the client, which then tries another server.
     """
+    takes_waiting: bool = False
+    """Server only: whether the server supports WAITING."""
 
 
 class Ok(Packed, frozen=True):
@@ -419,6 +422,18 @@ class Credit(Packed, frozen=True):
     TYPE: ClassVar = FrameType.CREDIT
     consumer: int
     messages: int
+
+
+class Waiting(Packed, frozen=True):
+    """Report that the client has read these unacked messages, and keeps them for later.
+
+    The server then doesn't blame the messages if the client crashes. There is no answer. Send this
+    frame only if the server's HELLO has `takes_waiting`.
+    """
+
+    TYPE: ClassVar = FrameType.WAITING
+    tag: int
+    bitmap: bytes = b""
 
 
 class Fetch(Packed, frozen=True):
@@ -824,6 +839,7 @@ Frame = (
     | Return
     | Dropped
     | Credit
+    | Waiting
     | Cancelled
     | Reconnect
     | Close

@@ -25,9 +25,14 @@ def earliest(times_ms: Iterable[int], since_ms: int = 0) -> int:
 def oldest_message_ms(queue: Queue) -> int:
     """Return the time at which the queue's oldest message began to wait, or 0 if there is none.
 
-    This covers messages that are ready, unacked, or waiting for a retry.
+    This covers messages that are ready, unacked, or waiting for a retry, unless in a long pause.
     """
-    entries = chain((held.entry for held in queue.held.values()), queue.retried)
+    retried = (
+        entry
+        for entry in queue.retried
+        if any((entry, until_ms) not in queue.long_pauses for until_ms in queue.parked[entry])
+    )
+    entries = chain((held.entry for held in queue.held.values()), retried)
     return earliest(chain((entry.waiting_ms for entry in entries), [queue.oldest_ready_ms()]))
 
 

@@ -487,6 +487,11 @@ class Broker:
             self.state.deliveries.take_back(held, bits)
             self.dead_letters.dead_letter(held.entry, bits, reason, detail, now)
 
+    def note_waiting(self, owner: object, tag: int, bits: Bitmap | None) -> None:
+        """Note that the consumer keeps these messages for later. See `Retries.note_waiting`."""
+        if (held := self.state.deliveries.find(owner, tag)) is not None:
+            self._retries.note_waiting(held, held.bits if bits is None else held.bits & bits)
+
     def _find(
         self, owner: object, tag: int, bits: Bitmap | None, now: int
     ) -> tuple[Unacked, Bitmap] | None:

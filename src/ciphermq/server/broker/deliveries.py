@@ -235,6 +235,8 @@ class Deliveries:
         entry = held.entry
         entry.queue.unacked -= bits.bit_count()
         if held.bits:
+            if held.blameless:
+                self.end_needless_isolation(held)
             return
         tag = held.tag
         del self._held[tag]
@@ -338,6 +340,11 @@ class Deliveries:
             for consumer in connection.consumers.values():
                 self._wake(consumer.queue)
 
+    def end_needless_isolation(self, held: Unacked) -> None:
+        """End a delivery's isolation if all of its unsettled messages only wait."""
+        if held.isolated and not held.bits & ~held.blameless:
+            self._isolate(held, self._connection(held.owner), -1)
+
     def end_isolations(self, now: int, most: int) -> None:
         """Resume deliveries to the consumers whose isolation time is over.
 
@@ -360,11 +367,13 @@ class Deliveries:
         """Return the unacked deliveries that may be to blame if the connection `owner` is lost.
 
         These are each consumer's oldest deliveries, which it may have been working on, and any
-        deliveries of suspected poison messages.
+        deliveries of suspected poison messages. Deliveries that only wait are left out.
         """
         seen: Counter[int] = Counter()
         found = []
         for held in self.held_by(owner):
+            if not held.bits & ~held.blameless:
+                continue
             consumer = held.consumer.number if held.consumer else 0
             seen[consumer] += 1
             if held.candidates or seen[consumer] <= limits.BLAMED_DELIVERIES:

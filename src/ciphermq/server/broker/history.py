@@ -33,7 +33,7 @@ class DeliveryHistory(msgspec.Struct, gc=False, eq=False, weakref=False):
     due_ms: int = 0
     """When the entry's messages may first be delivered, or 0 if they are due already."""
     was_due_ms: int = 0
-    """When the entry's delay ended, or 0 if it had none. This is not stored in the journal."""
+    """When the entry's delay or last long pause ended, or 0. This is not stored in the journal."""
     backs_off: bool = False
     """Whether `due_ms` marks the end of a back-off before a retry. Otherwise it marks the end of a
     delay that the sender chose.

@@ -110,6 +110,10 @@ class Queue:
         self.parked_messages = 0
         self.retried: dict[QueueEntry, None] = {}
         """The entries that are held back for a redelivery, not for a delayed first delivery."""
+        self.long_pauses: set[tuple[QueueEntry, int]] = set()
+        """The entries, each with its time in `parked`, whose consumer has chosen a longer pause
+        than any default back-off. Such a pause is planned, so it doesn't count towards an age.
+        """
         self.due_retries: OrderedDict[tuple[QueueEntry, int], int] = OrderedDict()
         """The retries whose pause is over, and which stay held back until it is their turn. Each
         key is an entry and its time in `parked`. The value is the position at which the queue ended
@@ -322,6 +326,7 @@ class Queue:
             else:
                 del parked[until_ms]
                 self.due_retries.pop((entry, until_ms), None)
+                self.long_pauses.discard((entry, until_ms))
                 over.append(until_ms)
         if not parked:
             self.parked.pop(entry, None)
@@ -514,6 +519,10 @@ class Unacked(msgspec.Struct, eq=False, weakref=False):
     isolated: bool = False
     """Whether the consumer gets no other delivery for now, because this delivery may contain a
     message that crashes consumers.
+    """
+    blameless: Bitmap = 0
+    """The messages that the consumer has read and keeps for later. Its crash doesn't count against
+    them.
     """
 
     @property

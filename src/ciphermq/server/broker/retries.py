@@ -115,10 +115,14 @@ class Retries:
         until_ms = now + min(delay_ms, limits.MAX_REQUEUE_DELAY * 1000)
         if entry.queue.park(entry, bits, until_ms) or keeps_place:
             self._state.backoffs.add(until_ms, (entry, until_ms, bits if keeps_place else 0))
+        if delay_ms > limits.NACK_BACKOFF_MAX * 1000:
+            entry.queue.long_pauses.add((entry, until_ms))
         self._state.check_expiry(entry, now)
 
     def crashed(self, held: Unacked, now: int) -> None:
         """Requeue a delivery whose connection broke, perhaps because of one of its messages."""
+        if waiting := held.bits & held.blameless:
+            self.requeued(held, waiting, 0, now)
         entry, bits, consumer = held.entry, held.bits, held.consumer
         if held.candidates and _alone(held):
             crashes = max(bitmap.by_level(entry.crashes, bits)) + 1
@@ -133,6 +137,17 @@ class Retries:
             self._missing_deliveries += 1
             while self._missing_deliveries > MISSING_DELIVERIES:
                 self._pop_missing(next(iter(self._missing)))
+
+    def note_waiting(self, held: Unacked, bits: Bitmap) -> None:
+        """Clear messages of suspicion, because their consumer has read them and is still alive.
+
+        The consumer may keep such messages unacked for days. If every kill in that time counted
+        against them, they would be delivered in isolation, and hold up the whole queue.
+        """
+        held.blameless |= bits
+        if any(those & bits for those in held.entry.crashes.values()):
+            self._record_crashes(held.entry, bits, 0)
+        self._state.deliveries.end_needless_isolation(held)
 
     def reconnected(self, consumer: Consumer) -> None:
         """Undo the crashes that were counted for a receiver, now that it has reconnected.
@@ -231,6 +246,9 @@ class Retries:
         """
         queue, state = entry.queue, self._state
         bits = queue.parked.get(entry, {}).get(until_ms, 0)
+        if (entry, until_ms) in queue.long_pauses and entry.history is not None:
+            queue.long_pauses.remove((entry, until_ms))
+            entry.history.was_due_ms = state.times.of_day(until_ms)
         if queue.exclusive or queue.is_dead or entry.batch.foreign:
             in_place = bits
         if bits & in_place:

@@ -65,7 +65,7 @@ class SupersededConsumers:
         for held in deliveries.blamed(consumer.sink.owner):
             if held.consumer is not consumer:
                 continue
-            entry, bits = held.entry, held.bits
+            entry, bits = held.entry, held.bits & ~held.blameless
             was_isolated = held.candidates and bits.bit_count() == 1
             crashes = max(bitmap.by_level(entry.crashes, bits)) + 1
             if was_isolated and crashes >= CRASHES_BEFORE_ISOLATION + entry.queue.spec.max_tries:

@@ -322,6 +322,9 @@ class Engine(Protocol):
         is stopping.
         """
 
+    def note_waiting(self, owner: object, tag: int, bits: Bitmap | None) -> None:
+        """Don't blame these unacked messages for a crash, because they only wait in the client."""
+
     async def fetch(
         self,
         queue: str,

@@ -13,6 +13,9 @@ four rules keep that order for each key:
    receiver closes, or when every handler is hung. The broker then redelivers them in order. A
    message that was running then, and fails later, is requeued after them.
 
+A retry whose pause is over goes behind the other keys' messages that have arrived, but behind at
+most one prefetch of them. Otherwise enough failing keys would starve all newer messages.
+
 A shared transaction may have several messages of one key, in order. All its keys are busy until the
 transaction ends. The buffer's lock guards all state.
 """
@@ -22,7 +25,7 @@ from __future__ import annotations
 import asyncio
 import itertools
 import math
-from collections import OrderedDict
+from collections import OrderedDict, defaultdict
 from collections.abc import Callable, Hashable
 from typing import Final
 
@@ -81,6 +84,8 @@ class KeyOrder:
         timer: CheckTimer,
         pause: HandlerPause,
         key: KeyFunction,
+        *,
+        counts_crashes: bool = False,
     ) -> None:
         """Create the picker. Raises `UsageError` if `key` is invalid or doesn't suit the
         receiver.
@@ -95,6 +100,7 @@ class KeyOrder:
         self._timer = timer
         self._pause = pause
         self._key_of = key
+        self._counts_crashes = counts_crashes
         self._queues = KeyQueues()
         self._positions = itertools.count()
         self._requeued_before = 0
@@ -143,9 +149,13 @@ class KeyOrder:
                 if (call := self._start(queues.take())) is not None:
                     self._wake_if_needed(now)
                     return call
+            elif self._retries_are_overdue():
+                queues.admit_retries()
             elif queues.size >= limits.PREFETCH_BYTES or not self._enqueue_next():
-                self._warn_if_full(now)
-                break
+                if not queues.has_due_retries or self._loop.has_arrivals:
+                    self._warn_if_full(now)
+                    break
+                queues.admit_retries()
         if source.feed.failure is None:
             # Another worker may be blocked waiting for deliveries. Wake it if it has work now.
             self._wake_if_needed(now)
@@ -153,6 +163,14 @@ class KeyOrder:
         self._loop.full = now < self._pause.until or queues.size >= limits.PREFETCH_BYTES
         self._loop.hold_timeout(self._loop.full or not queues.idle)
         return None
+
+    def _retries_are_overdue(self) -> bool:
+        """Return whether retries are due, and no further message may overtake them."""
+        queues = self._queues
+        return queues.has_due_retries and (
+            queues.size >= limits.PREFETCH_BYTES
+            or queues.overtakers >= self._source.feed.credit.target()
+        )
 
     def take_more(self, first: HandlerCall, count: int) -> list[HandlerCall]:
         queues = self._queues
@@ -209,6 +227,8 @@ class KeyOrder:
         if not message.settled:
             self._newest = message.settling.delivery
             self._queues.append(KeyedMessage(next(self._positions), key, message))
+            if self._counts_crashes and (first := self._queues.first(key)) and first.is_paused:
+                message.settling.delivery.note_waiting(message.bits)
         return True
 
     def _key_failed(self, message: Message, error: Exception) -> None:
@@ -270,8 +290,23 @@ class KeyOrder:
         # Always wait a little before the retry. Otherwise a message that the handler always
         # releases would run again at once, and starve the messages of other ordering keys.
         due = clock.source.monotonic() + max(delay or 0, RETRY_INTERVAL)
-        self._queues.put_back(running._replace(message=redelivery_of(running.message), due=due))
+        message = redelivery_of(running.message)
+        self._queues.put_back(running._replace(message=message, due=due, is_paused=bool(delay)))
+        if delay and self._counts_crashes:
+            self._report_waiting(running.key)
         return True
+
+    def _report_waiting(self, key: Hashable) -> None:
+        """Tell the broker not to blame a paused key's messages if this process is killed.
+
+        Decoding them and computing their key has crashed nothing, and the caller counts the crashes
+        of handler calls itself.
+        """
+        batches: defaultdict[BatchAcks, Bitmap] = defaultdict(int)
+        for waiting in self._queues.of_key(key):
+            batches[waiting.message.settling] |= waiting.message.bits
+        for settling, bits in batches.items():
+            settling.delivery.note_waiting(bits)
 
     def _policy(self, message: Message) -> RetryPolicy:
         return RetryPolicy(message.queue, self._source.counts.max_tries or message.origin.max_tries)
@@ -300,7 +335,7 @@ class KeyOrder:
 
     def finished(self, call: HandlerCall) -> None:
         self._drop_lost()
-        position, key, message, _ = self._running.pop(call.key)
+        position, key, message, *_ = self._running.pop(call.key)
         settling, first = message.settling, self._queues.first(key)
         # A message that timed out has not failed if its commit was already under way, and
         # succeeded.
@@ -339,7 +374,7 @@ class KeyOrder:
             self._timer.call_soon(lambda: self._await_reject(key))
 
     def _wake_if_needed(self, now: float) -> None:
-        ready = self._queues.has_ready(now)
+        ready = self._queues.has_ready(now) or self._queues.has_due_retries
         has_capacity = self._loop.full and self._queues.size < limits.PREFETCH_BYTES
         timeout_begins = self._loop.timeout_held and self._queues.idle
         if now >= self._pause.until and (ready or has_capacity or timeout_begins):
@@ -443,7 +478,7 @@ class KeyOrder:
         if gaps is None or now < self._note_arrivals_at:
             return
         self._note_arrivals_at = now + max(gaps.timeout, 1) / 4
-        for position, _, message, _ in (*self._running.values(), *self._queues):
+        for position, _, message, *_ in (*self._running.values(), *self._queues):
             if position in self._old_positions and message.origin.sighting is not None:
                 gaps.returning(message.origin, message.bits, lambda: None, block=False)
         self._old_positions = range(self._old_positions.stop, next(self._positions))

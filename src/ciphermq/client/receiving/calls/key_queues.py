@@ -22,6 +22,8 @@ class KeyedMessage(NamedTuple):
     message: Message
     due: float = -math.inf
     """When the message's back-off ends."""
+    is_paused: bool = False
+    """Whether the message was nacked or released with a delay."""
 
 
 class KeyQueues:
@@ -42,9 +44,13 @@ class KeyQueues:
         """For each busy ordering key, how many of its messages have been taken and have not
         finished.
         """
-        # For each ordering key that isn't busy, the first message is in one of these two heaps.
+        # For each ordering key that isn't busy, the first message is in one of these three places.
         self._ready: list[KeyedMessage] = []
         self._delayed: list[tuple[float, KeyedMessage]] = []
+        self._due_retries: list[KeyedMessage] = []
+        """The messages whose pause is over, and which wait for `admit_retries`."""
+        self.overtakers = 0
+        """How many new messages have been added since the oldest of those pauses ended."""
 
     def __iter__(self) -> Iterator[KeyedMessage]:
         return (each for queue in self._queues.values() for each in queue)
@@ -59,6 +65,15 @@ class KeyQueues:
         """When the next back-off ends."""
         return self._delayed[0][0] if self._delayed else math.inf
 
+    @property
+    def has_due_retries(self) -> bool:
+        """Whether `has_ready` has found messages whose pause is over."""
+        return bool(self._due_retries)
+
+    def of_key(self, key: Hashable) -> Iterator[KeyedMessage]:
+        """Iterate over the waiting messages with this ordering key."""
+        return iter(self._queues.get(key, ()))
+
     def longest(self) -> deque[KeyedMessage]:
         """Return the waiting messages of the ordering key that has the most."""
         return max(self._queues.values(), key=len)
@@ -71,6 +86,8 @@ class KeyQueues:
         """Add a message behind the others with the same ordering key."""
         queue = self._queues.setdefault(waiting.key, deque())
         queue.append(waiting)
+        if self._due_retries:
+            self.overtakers += 1
         self._account(waiting.message, 1)
         if len(queue) == 1 and waiting.key not in self._busy:
             self._schedule(waiting)
@@ -85,8 +102,18 @@ class KeyQueues:
     def has_ready(self, now: float) -> bool:
         """Return whether `take` has a message."""
         while self._delayed and self._delayed[0][0] <= now:
-            heapq.heappush(self._ready, heapq.heappop(self._delayed)[1])
+            _, waiting = heapq.heappop(self._delayed)
+            if waiting.is_paused:
+                self._due_retries.append(waiting)
+            else:
+                heapq.heappush(self._ready, waiting)
         return bool(self._ready)
+
+    def admit_retries(self) -> None:
+        """Make the messages ready whose pause is over."""
+        self._ready = sorted(self._ready + self._due_retries)
+        self._due_retries = []
+        self.overtakers = 0
 
     def take(self) -> KeyedMessage:
         """Remove and return the oldest ready message. Later messages with its ordering key then
@@ -113,6 +140,7 @@ class KeyQueues:
         self._busy.update(Counter(keys))
         self._ready = sorted(each for each in self._ready if each.key not in self._busy)
         self._delayed = sorted(each for each in self._delayed if each[1].key not in self._busy)
+        self._due_retries = [each for each in self._due_retries if each.key not in self._busy]
 
     def free(self, key: Hashable) -> None:
         """Note that one message with this ordering key has finished. If none is left in progress,
@@ -129,6 +157,7 @@ class KeyQueues:
         """
         everything, removed = sorted(self), []
         self._queues, self._ready, self._delayed = {}, [], []
+        self._due_retries = []
         for waiting in everything:
             self._account(waiting.message, -1)
             if unwanted(waiting.message):

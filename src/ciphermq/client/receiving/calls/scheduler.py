@@ -53,7 +53,7 @@ _TIMER_MARGIN: Final = 0.25
 
 
 class CallOptions(NamedTuple):
-    """How the calls of one `run` are scheduled. Only a service sets the last two options."""
+    """How the calls of one `run` are scheduled. Only a service sets the last three options."""
 
     concurrency: int
     timeout: float | None
@@ -64,6 +64,8 @@ class CallOptions(NamedTuple):
     """A function that returns how many calls could run now. If it is given and there is no `key`, a
     receiver that falls behind releases its waiting messages to the queue's other consumers.
     """
+    counts_crashes: bool = False
+    """Whether the caller itself rejects a message whose calls keep crashing the process."""
 
 
 class HandlerScheduler:
@@ -86,7 +88,14 @@ class HandlerScheduler:
         self._picker: MessagePicker
         self._rebalancer: Rebalancer | None = None
         if options.key is not None:
-            self._picker = KeyOrder(loop, self.calls, self._timer, self._pause, options.key)
+            self._picker = KeyOrder(
+                loop,
+                self.calls,
+                self._timer,
+                self._pause,
+                options.key,
+                counts_crashes=options.counts_crashes,
+            )
         else:
             has_timeout = options.timeout is not None
             self._picker = QueueOrder(loop, self.calls, self._timer, has_timeout=has_timeout)

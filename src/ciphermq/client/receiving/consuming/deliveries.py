@@ -364,6 +364,11 @@ class BrokerDelivery:
             )
             self._consumer.settled(self, bits.bit_count())
 
+    def note_waiting(self, bits: Bitmap) -> None:
+        """Tell the broker not to blame these messages for a crash."""
+        if bits := bits & self.live:
+            self._consumer.connection.note_waiting(self.tag, bitmap.encode(bits, self.count))
+
     def release(self, bits: Bitmap) -> None:
         """Do nothing, because the broker takes back all unacked messages when the consumer is
         cancelled.

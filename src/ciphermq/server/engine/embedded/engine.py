@@ -461,6 +461,11 @@ class EmbeddedEngine:
         """Charge a consumer's credit for messages that bypass the disk; return whether it could."""
         return self._dispatch.take_credit(consumer, messages)
 
+    def note_waiting(self, owner: object, tag: int, bits: Bitmap | None) -> None:
+        """Don't blame these unacked messages for a crash, because they only wait in the client."""
+        self._broker.note_waiting(owner, tag, bits)
+        self._dispatch.wake()
+
     def resume(self, sink: EngineSink) -> None:
         """Resume deliveries, because the buffer of the sink's connection has drained."""
         self._dispatch.resume(sink.owner)
