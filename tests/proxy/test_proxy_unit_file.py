@@ -26,6 +26,23 @@ def test_the_unit_and_the_commands_that_start_it(
     assert unit["RuntimeDirectory"] == unit["StateDirectory"] == "amqp"
 
 
+@pytest.mark.parametrize("neighbour", ["proxy.crt", "passwd"])
+def test_the_proxy_can_save_its_configuration_in_a_directory_of_its_own(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], neighbour: str
+) -> None:
+    directory = tmp_path / "etc"
+    directory.mkdir()
+    (directory / neighbour).touch()
+    (directory / "proxy.toml").write_text(f'certificate = "{directory}/proxy.crt"')
+    words = ["proxy", "--config", f"{directory}/proxy.toml", "--user", "daemon"]
+    assert run(["service", "install", *words, "--directory", str(tmp_path)]) == 0
+    assert verified(tmp_path / "ciphermq-proxy.service")["ReadWritePaths"] == str(directory)
+    said = capsys.readouterr()
+    is_own = neighbour == "proxy.crt"
+    assert (f"chown -R daemon: {directory}" in said.out) == is_own
+    assert ("CONFIG SAVE" in said.err) != is_own
+
+
 def test_a_directory_that_can_not_be_written(capsys: pytest.CaptureFixture[str]) -> None:
     assert run(["service", "install", "proxy", "--directory", "/no/such"]) == 2
     assert "/no/such/ciphermq-proxy.service" in capsys.readouterr().err

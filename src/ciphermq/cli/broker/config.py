@@ -25,11 +25,13 @@ def check(
     """Check whether a server would start with this configuration and this environment.
 
     The command also reads the files that the configuration names, but doesn't open the journal. It
-    warns of settings that can have no effect, and of connections to RabbitMQ or PostgreSQL over a
-    network without verified TLS. It connects only to engine.management_urls, to warn of RabbitMQ
-    policies that can lose messages. At the end it lists which security features are on and off.
+    warns of settings that can have no effect, of a CA's or a client's keys in storage.directory,
+    and of connections to RabbitMQ or PostgreSQL over a network without verified TLS. It connects
+    only to engine.management_urls, to warn of RabbitMQ policies that can lose messages. At the end
+    it lists which security features are on and off.
     """
     from ciphermq.cli.common import protections
+    from ciphermq.cli.systemd.key_search import storage_warnings
     from ciphermq.server.assembly import check_dates
     from ciphermq.server.catalog.configured import configured_catalog
     from ciphermq.server.cluster_extension import (
@@ -60,6 +62,7 @@ def check(
         *postgresql_warnings(settings, os.environ),
         *ineffective_settings(settings, os.environ),
         *missing_cluster_warnings(settings),
+        *storage_warnings(settings),
         *(policies.warnings if policies else ()),
     ]
     if strict and (faults := [*warnings, *settings.left_out]):

@@ -8,15 +8,20 @@ from __future__ import annotations
 
 import os
 import re
-import sys
+import stat
 from importlib.machinery import PathFinder
 from importlib.util import find_spec
 from pathlib import Path
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
+from ciphermq._common.hints import shell_words
+from ciphermq._common.limits import MIB
 from ciphermq.cli.common import passphrases
-from ciphermq.cli.systemd import units
+from ciphermq.cli.systemd import key_search, release_links, units
 from ciphermq.errors import IdentityNotFound, UsageError
+
+if TYPE_CHECKING:
+    from ciphermq.client.identity.directory import IdentityDirectory
 
 _UNIT: Final = """\
 [Unit]
@@ -28,6 +33,9 @@ Wants=network-online.target
 StartLimitIntervalSec=0
 
 [Service]
+# The start fails if the application can't be imported, but not if a broker or database is late.
+Type=notify
+TimeoutStartSec=15min
 User={user}
 WorkingDirectory={directory}
 {environment}# The application's own variables, such as DATABASE_URL, go into this file.
@@ -41,7 +49,10 @@ RestartSec=2
 RestartPreventExitStatus=2
 # After SIGTERM the running handlers finish, so the processes that they have started must go on.
 KillMode=mixed
+# The service asks systemd for as much more time as its handlers' timeouts need.
 TimeoutStopSec=120
+# If the kernel kills a job's child process for its memory, only that job fails.
+OOMPolicy=continue
 NoNewPrivileges=yes
 # Only /usr, /boot and /etc are read-only, since handlers may write files wherever their user may.
 ProtectSystem=full
@@ -50,6 +61,10 @@ ReadWritePaths={writable}
 [Install]
 WantedBy=multi-user.target
 """
+
+_DATABASE_SUFFIXES: Final = ("", "-wal", "-shm", "-journal", ".lock", ".relay")
+_SCHEMA_BYTES: Final = 16 * MIB
+"""How much of a SQLite file is searched for the names of CipherMQ's tables."""
 
 
 def make_unit(
@@ -113,7 +128,15 @@ def make_unit(
         writable=units.quoted(str(owned[-1])),
     )
     _warn_of_user(user, directory, home)
-    return units.Unit(name, text, user, owned=owned, needed=[*owned, directory / "*"])
+    return units.Unit(
+        name,
+        text,
+        user,
+        owned=owned,
+        needed=[*owned, directory / "*"],
+        foreign_keys=_foreign_keys(keys, user),
+        databases=_databases_left_by_root() if units.owner(directory) == user != "root" else (),
+    )
 
 
 def check_replaceable(file: Path, target: str) -> None:
@@ -122,24 +145,87 @@ def check_replaceable(file: Path, target: str) -> None:
     A unit is named after its identity. If ``CIPHERMQ_IDENTITY`` is still exported from installing
     another service, the new unit gets the same name and would overwrite that service's unit.
     """
-    try:
-        text = file.read_text(errors="replace")
-    except OSError:
-        return
+    text = units.read(file)
     command = re.search(r'^ExecStart=.*? run ("[^"]*"|\S+)', text, re.MULTILINE)
     if command is not None and command[1] != units.command_line([target]):
         raise UsageError(
             f"{file} already runs {command[1]}. If {target} is another service, set "
-            f"CIPHERMQ_IDENTITY to its own identity. To replace the unit, add --name {file.stem}"
+            f"CIPHERMQ_IDENTITY to its own identity. To replace the unit, add --name "
+            f"{shell_words(file.stem)}"
         )
 
 
 def _working_directory() -> Path:
-    directory = Path.cwd()
+    directory = release_links.working_directory()
     # systemd doesn't support quoting in WorkingDirectory, so some paths can't be written there.
     if not str(directory).isprintable() or str(directory).endswith((" ", "\\")):
         raise UsageError(f"systemd can't use {str(directory)!r} as a working directory: rename it")
+    if directory != Path.cwd():
+        units.warn(
+            f"the unit follows the link in {directory}. If a deploy moves that link, a SQLite file "
+            f"in {Path.cwd()} is left behind: keep databases outside of that directory"
+        )
+    elif (linked := release_links.through_current(directory)) != directory:
+        units.warn(f"the unit stays in {directory} after a deploy: install it from {linked}")
     return directory
+
+
+def _foreign_keys(own: IdentityDirectory, user: str) -> list[Path]:
+    """Return the directories with other keys that `user` would get along with a mounted identity's
+    state directory.
+    """
+    from ciphermq.client.identity.files import SEALING
+
+    if not own.mounted:
+        return []
+    found = []
+    for directory in key_search.key_directories(own.state.parent):
+        if directory in (own.path, own.state) or units.owner(directory) == user:
+            continue
+        # Services of one user may share CIPHERMQ_STATE_HOME. Until the first of them is installed,
+        # all their states belong to root.
+        is_state = directory.parent == own.state.parent and (directory / SEALING).exists()
+        if is_state and directory.stat().st_uid == 0:
+            units.warn(
+                f"{user} also gets the keys in {directory}: a service of another user needs its "
+                "own CIPHERMQ_STATE_HOME"
+            )
+        else:
+            found.append(directory)
+    return found
+
+
+def _databases_left_by_root() -> list[str]:
+    """Return the names of services' SQLite files in the current directory that belong to root.
+
+    Root creates such files when it tries a service by hand, and no other user can open them.
+    """
+    roots = {file.name for file in Path().iterdir() if _is_roots_file(file)}
+    found = []
+    for name in sorted(roots):
+        if _head(name, 16) != b"SQLite format 3\0":
+            continue
+        parts = sorted(roots & {name + end for end in _DATABASE_SUFFIXES})
+        # Search the bytes, because opening the database would create further files.
+        if any(b"ciphermq_" in _head(part, _SCHEMA_BYTES) for part in parts):
+            found += parts
+    return found
+
+
+def _is_roots_file(file: Path) -> bool:
+    try:
+        status = file.lstat()
+    except OSError:
+        return False
+    return stat.S_ISREG(status.st_mode) and status.st_uid == 0 and status.st_nlink == 1
+
+
+def _head(name: str, size: int) -> bytes:
+    try:
+        with Path(name).open("rb") as file:
+            return file.read(size)
+    except OSError:
+        return b""
 
 
 def _find_package(target: str, directory: Path) -> str:
@@ -213,14 +299,12 @@ def _warn_of_user(user: str, directory: Path, home: Path) -> None:
 
     server = Deployment(home).server
     if user == "ciphermq" or (server.is_dir() and units.owner(server) == user):
-        print(
-            f"warning: {user} is the broker's user too, so the broker could read this service's "
-            "keys and messages: give the service another user with --user",
-            file=sys.stderr,
+        units.warn(
+            f"{user} is the broker's user too, so the broker could read this service's "
+            "keys and messages: give the service another user with --user"
         )
     if not units.may_write(user, directory):
-        print(
-            f"warning: {user} can't write to {directory}, so the service can't keep a SQLite file "
-            f"there. If it needs to, give the directory to {user}",
-            file=sys.stderr,
+        units.warn(
+            f"{user} can't write to {directory}, so the service can't keep a SQLite file "
+            f"there. If it needs to, give the directory to {user}"
         )

@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from ciphermq._common import key_service
-from ciphermq.cli.systemd import units
+from ciphermq.cli.systemd import changeable_code, units
 from ciphermq.errors import PassphraseError, SecretDamaged, UsageError
 
 if TYPE_CHECKING:
@@ -29,7 +29,8 @@ WantedBy=timers.target
 _SERVICE: Final = """\
 [Unit]
 Description=Renew CipherMQ certificates, and publish a CRL
-After=network-online.target
+# A run at the boot needs the broker. The command itself waits for a broker on another machine.
+After=network-online.target ciphermq.service
 Wants=network-online.target
 
 [Service]
@@ -90,6 +91,12 @@ def service_unit(
     user = user or units.owner(deployment.ca)
     if installs and (reason := units.unreachable(user, [each / "*" for each in writable])):
         raise UsageError(reason)
+    if (path := changeable_code.find(Path(words[0]), user)) is not None:
+        units.warn(
+            f"the timer runs as {user} with the CA's key, but another user can change its code "
+            f"through {path}: install the timer from a virtual environment that only root can "
+            "change, such as /opt/ciphermq"
+        )
     protection = units.hardening([Path(words[0]), *writable])
     if "PrivateTmp" not in protection:
         # `ca renew` writes a short-lived key to a temporary directory. This unit has no private

@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-import os
 import shlex
-import stat
 import subprocess
 import sys
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Annotated, Final, Protocol
 
@@ -17,7 +15,7 @@ from ciphermq._common.extensions import Seam
 from ciphermq._common.hints import shell_words
 from ciphermq.cli.common.identities import BrokerUrlOption, MountsOption
 from ciphermq.cli.common.options import HomeOption, home_directory
-from ciphermq.cli.systemd import application_unit, renewal_timer, units
+from ciphermq.cli.systemd import application_unit, broker_unit, file_access, renewal_timer, units
 from ciphermq.errors import Unfinished, UsageError
 
 _UNITS: Final = Path("/etc/systemd/system")
@@ -34,43 +32,11 @@ _SERVICE_OPTIONS: Final = {"--url", "--passphrase-file"}
 class UnitMaker(Protocol):
     """A function that makes the systemd unit for an extension's program, such as the proxy."""
 
-    def __call__(self, *, name: str, user: str, config: Path | None) -> str:
-        """Return the text of the unit `name`. `config` is the value of ``--config``."""
+    def __call__(self, *, name: str, user: str, config: Path | None) -> units.Unit:
+        """Return the unit `name`. `config` is the value of ``--config``."""
 
 
 SERVICE_UNITS: Final = Seam[UnitMaker]("service_units")
-
-_BROKER: Final = """\
-[Unit]
-Description=CipherMQ broker
-After=network-online.target
-Wants=network-online.target
-# Without this, systemd gives up after five quick failures, and a full disk lasts longer.
-StartLimitIntervalSec=0
-
-[Service]
-User={user}
-ExecStart={command}
-# New certificates and CRLs are loaded at once; without this, within 5 seconds.
-ExecReload=/bin/kill -HUP $MAINPID
-Restart=on-failure
-# A reload while Python itself starts ends the broker, and systemd counts that as a clean exit.
-RestartForceExitStatus=SIGHUP
-RestartSec=2
-# Status 2 needs a person: a wrong setting, or a PIN that a token refused. Restarting would try
-# that PIN until the token locks.
-RestartPreventExitStatus=2
-# SIGTERM drains: no new work, unacked deliveries may finish, then the journal is closed.
-TimeoutStopSec=60
-LimitNOFILE=65536
-# The files that the broker makes are readable by this user alone.
-UMask=0077
-{protection}
-ReadWritePaths={writable}
-
-[Install]
-WantedBy=multi-user.target
-"""
 
 service = typer.Typer(
     name="service",
@@ -157,6 +123,7 @@ def install(
     the unit's user. Put the service's environment variables into /etc/default/UNIT.
 
     Without `--now`, the command starts nothing, creates no user and changes no file's owner.
+    With `--now`, it restarts a unit that was installed before.
     """
     programs = programs or ["broker"]
     options = {
@@ -175,7 +142,7 @@ def install(
     def make_unit(program: str) -> units.Unit:
         if program == "broker":
             file = _broker_config(config, home)
-            return _broker_unit(file, name or "ciphermq", user or "ciphermq")
+            return broker_unit.make_unit(file, name or "ciphermq", user or "ciphermq")
         if program == "proxy":
             return _proxy_unit(config, name or "ciphermq-proxy", user or "ciphermq")
         return application_unit.make_unit(
@@ -206,7 +173,10 @@ def install(
         if not show and name is None and programs[0] not in _OWN_OPTIONS:
             for target, unit in zip(programs, made, strict=True):
                 application_unit.check_replaceable(directory / f"{unit.name}.service", target)
-        steps = _steps(made, installs=not show and (now or directory == _UNITS))
+        for unit in made:
+            file_access.check_keys(unit, only_warn=show)
+            _warn_of_twin(unit, directory)
+        steps = _steps(made, directory, installs=not show and (now or directory == _UNITS))
     if show:
         print("\n".join(files.values()), end="")
     else:
@@ -257,18 +227,6 @@ def _install(files: dict[str, str], directory: Path, steps: Sequence[str], *, no
             _run(step)
 
 
-def _check_reachable(unit: units.Unit, opened: Sequence[Path], *, installs: bool) -> None:
-    """Raise `UsageError` if the unit's user can't reach the unit's files.
-
-    If the unit is only printed or is written elsewhere, just warn: it may be for another machine.
-    """
-    if (reason := units.unreachable(unit.user, unit.needed, opened=opened)) is None:
-        return
-    if installs and sys.platform == "linux":
-        raise UsageError(reason)
-    print(f"warning: {reason}", file=sys.stderr)
-
-
 def _run(step: str) -> None:
     try:
         subprocess.run(shlex.split(step), check=True)  # noqa: S603  (one of our own steps)
@@ -294,42 +252,8 @@ def _broker_config(config: Path | None, home: Path | None) -> Path:
 
 def _proxy_unit(config: Path | None, name: str, user: str) -> units.Unit:
     needed_by = "ciphermq service install proxy"
-    make_text = SERVICE_UNITS.get("proxy", needed_by=needed_by, extension="proxy")
-    text = make_text(name=name, user=user, config=config)
-    return units.Unit(name, text, user, needed=[config.absolute()] if config else [])
-
-
-def _broker_unit(config: Path, name: str, user: str) -> units.Unit:
-    from ciphermq.server.settings import load_server_settings
-
-    settings = load_server_settings(config, secrets=False)
-    writable = [config.parent, settings.storage.directory]
-    if settings.logging.directory is not None:
-        writable.append(settings.logging.directory)
-    words = [*units.executable("ciphermq", "ciphermq"), "server", "--config", str(config)]
-    outermost = _outermost(writable)
-    text = _BROKER.format(
-        user=user,
-        command=units.command_line(words),
-        protection=units.hardening([Path(words[0]), *writable]),
-        writable=" ".join(units.quoted(str(path)) for path in outermost),
-    )
-    # The unit's user becomes the owner of the broker's own directories, and of directories that
-    # don't exist yet. An existing log directory keeps its owner, because it may be shared, as
-    # /var/log is.
-    broker = {config.parent, settings.storage.directory}
-    places = [path for path in outermost if path in broker or not path.exists()]
-    # A configuration can name shell commands that fetch secrets, and `ciphermq backup` and others
-    # may run those commands as root. CipherMQ refuses to do that if the broker's user can change
-    # the configuration file. So such a file must belong to root.
-    guarded = config if settings.secret_commands else None
-    return units.Unit(name, text, user, owned=places, needed=places or [config], guarded=guarded)
-
-
-def _outermost(paths: Iterable[Path]) -> list[Path]:
-    """Return `paths` without those that lie inside another of them."""
-    every = set(paths)
-    return sorted(path for path in every if every.isdisjoint(path.parents))
+    make_unit = SERVICE_UNITS.get("proxy", needed_by=needed_by, extension="proxy")
+    return make_unit(name=name, user=user, config=config)
 
 
 def _write(path: Path, text: str) -> None:
@@ -342,72 +266,41 @@ def _write(path: Path, text: str) -> None:
         ) from None
 
 
-def _steps(made: Sequence[units.Unit], *, installs: bool) -> list[str]:
-    """Return the shell commands that root runs after the units were written."""
-    steps = []
-    for unit in made:
-        opened = _directories_to_make_passable(unit)
-        _check_reachable(unit, opened, installs=installs)
-        steps += _access_steps(unit, opened)
-    return [*dict.fromkeys(steps), *_start([unit.name for unit in made])]
+def _warn_of_twin(unit: units.Unit, directory: Path) -> None:
+    """Warn if the same program is installed under another name, as after a change of ``--name``."""
 
+    def program(text: str) -> list[str | None]:
+        return [units.setting(text, name) for name in ("Description", "ReadWritePaths")]
 
-def _directories_to_make_passable(unit: units.Unit) -> list[Path]:
-    """Return the deployment's directories that need `chmod a+rx`, for the unit's user to enter.
-
-    `ciphermq init` makes these directories private. But when one machine runs the broker and the
-    services, each unit's user must pass through them to reach its own files. If all entries of a
-    directory are private, the wider permissions reveal only their names. A directory with a
-    readable entry, such as a passphrase file, is left out.
-    """
-    from ciphermq.deployment import Deployment
-
-    found = set()
-    for path in unit.owned:
-        for deployment in map(Deployment, path.parents[:2]):
-            if os.path.isdir(deployment.ca):  # noqa: PTH112 - `Path.is_dir` can raise
-                found |= {deployment.home, deployment.identities}.intersection(path.parents)
-    closed = [directory for directory in found if not units.may_enter(unit.user, directory)]
-    return list(filter(_has_only_private_entries, sorted(closed)))
-
-
-def _has_only_private_entries(directory: Path) -> bool:
-    """Return whether every entry of `directory` is private to its owner, and warn if one is not."""
-    for entry in directory.iterdir():
-        if entry.name == "identities":
-            # Skip this directory, because installing another unit may have opened it on purpose.
-            continue
-        if entry.lstat().st_mode & (stat.S_IRWXG | stat.S_IRWXO):
-            print(
-                f"warning: {directory} stays closed to the unit's user, since other users could "
-                f"then read {entry}: move that away, or make it private with `chmod go=`",
-                file=sys.stderr,
+    for file in sorted(directory.glob("*.service")):
+        if (
+            unit.owned
+            and file.stem != unit.name
+            and program(units.read(file)) == program(unit.text)
+        ):
+            units.warn(
+                f"the unit {file.stem} uses the same files. If {unit.name} replaces that unit, run "
+                f"`systemctl disable --now {shell_words(file.stem)}` and delete {file}"
             )
-            return False
-    return True
 
 
-def _access_steps(unit: units.Unit, opened: Sequence[Path]) -> list[str]:
-    """Return the commands that create the unit's user, and give that user the unit's files."""
-    import pwd
-
-    steps, user = [], unit.user
-    try:
-        pwd.getpwnam(user)
-    except KeyError:
-        steps.append(f"useradd --system --shell /usr/sbin/nologin {user}")
-    if opened:
-        steps.append(f"chmod a+rx {shell_words(*opened)}")
-    if new := [str(path) for path in unit.owned if not path.exists()]:
-        # systemd doesn't create these directories.
-        steps.append(f"install -d -m 700 -o {user} {shell_words(*new)}")
-    if old := [str(path) for path in unit.owned if path.exists()]:
-        steps.append(f"chown -R {user}: {shell_words(*old)}")
-    if unit.guarded is not None:
-        guarded = shell_words(unit.guarded)
-        steps += [f"chown root {guarded}", f"chmod 640 {guarded}"]
-    return steps
+def _steps(made: Sequence[units.Unit], directory: Path, *, installs: bool) -> list[str]:
+    """Return the shell commands that root runs after the units were written to `directory`."""
+    steps = []
+    replaced = []
+    for unit in made:
+        if former := units.read(directory / f"{unit.name}.service"):
+            replaced.append(unit.name)
+            if units.setting(former, "User") != unit.user:
+                # The running process needs its files until it ends, and may create further ones.
+                steps.append(f"systemctl stop {shell_words(unit.name)}")
+        steps += file_access.steps_for(unit, installs=installs)
+    return [*dict.fromkeys(steps), *_start([unit.name for unit in made], replaced)]
 
 
-def _start(names: Sequence[str]) -> list[str]:
-    return ["systemctl daemon-reload", f"systemctl enable --now {' '.join(names)}"]
+def _start(names: Sequence[str], replaced: Sequence[str] = ()) -> list[str]:
+    steps = ["systemctl daemon-reload"]
+    if replaced:
+        # `enable --now` leaves a running unit alone, with its former code and options.
+        steps.append(f"systemctl try-restart {shell_words(*replaced)}")
+    return [*steps, f"systemctl enable --now {shell_words(*names)}"]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import stat
 import sys
 from collections.abc import Iterable, Sequence
@@ -10,6 +11,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final, NamedTuple
 
+from ciphermq.cli.systemd import release_links
 from ciphermq.errors import UsageError
 
 PASSPHRASE_COMMAND: Final = "CIPHERMQ_PASSPHRASE_COMMAND"  # noqa: S105  (the name, not the value)
@@ -31,6 +33,29 @@ class Unit(NamedTuple):
     """The paths that the user must be able to reach."""
     guarded: Path | None = None
     """A file in one of the `owned` directories that the user may only read."""
+    foreign_keys: Sequence[Path] = ()
+    """The directories within `owned` that hold keys which the user must not get."""
+    databases: Sequence[str] = ()
+    """The names of root's files in the current directory that must belong to the user."""
+
+
+def warn(text: str) -> None:
+    """Print a warning on standard error."""
+    print(f"warning: {text}", file=sys.stderr)
+
+
+def setting(text: str, name: str) -> str | None:
+    """Return a setting's value in the unit `text`, or None if the unit lacks the setting."""
+    found = re.search(rf"^{name}=(.*)", text, re.MULTILINE)
+    return None if found is None else found[1]
+
+
+def read(file: Path) -> str:
+    """Return the text of an installed unit, or "" if there is none that can be read."""
+    try:
+        return file.read_text(errors="replace")
+    except OSError:
+        return ""
 
 
 def executable(name: str, module: str) -> list[str]:
@@ -39,14 +64,15 @@ def executable(name: str, module: str) -> list[str]:
     The path is absolute, because systemd doesn't search a user's PATH. If the command is not
     installed, Python runs `module` instead.
     """
-    command = Path(sys.executable).with_name(name)
-    return [str(command)] if command.exists() else [sys.executable, "-m", module]
+    python = release_links.as_invoked(Path(sys.executable))
+    command = python.with_name(name)
+    return [str(command)] if command.exists() else [str(python), "-m", module]
 
 
 def hardening(paths: Sequence[Path]) -> str:
     """Return the settings that hide the rest of the machine, but leave `paths` reachable."""
     # A virtual environment also needs the files of the Python installation that it was made from.
-    needed = [*paths, Path(sys.base_prefix)]
+    needed = [*paths, *(path.resolve() for path in paths), Path(sys.base_prefix)]
 
     def inside(places: Iterable[Path]) -> bool:
         return any(path.is_relative_to(place) for path in needed for place in places)

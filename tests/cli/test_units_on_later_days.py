@@ -1,0 +1,202 @@
+"""``ciphermq service install`` on a server with a history: deploys, other units, root's trials."""
+
+from __future__ import annotations
+
+import os
+import shlex
+import shutil
+import site
+import sqlite3
+import subprocess
+import sys
+import tempfile
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+
+from ciphermq.cli.main import run
+from ciphermq.cli.systemd import changeable_code, units
+from ciphermq.testing.processes import CommandProcess, free_port
+from support.deployment import make_deployment
+from support.systemd import USER
+
+as_root = pytest.mark.skipif(os.geteuid() != 0, reason="only root can give files away")
+
+BILLING = 'import ciphermq\nservice = ciphermq.Service("billing", database="billing.db")\n'
+BROKER = "broker --config {top}/home/server/config.toml"
+PROXY = "proxy --config {top}/proxy/proxy.toml"
+PROGRAMS = ["billing", BROKER, pytest.param(PROXY, marks=pytest.mark.needs("proxy"))]
+
+
+@pytest.fixture
+def top(monkeypatch):
+    """A directory that every user can enter, with a deployment and the first release."""
+    with tempfile.TemporaryDirectory(dir="/tmp") as name:
+        top = Path(name).resolve()
+        top.chmod(0o755)
+        make_deployment(top, ["billing", "shop"], port=free_port()).home.rename(top / "home")
+        (top / "releases/1/app").mkdir(parents=True)
+        (top / "releases/1/app/billing.py").write_text(BILLING)
+        monkeypatch.chdir(top / "releases/1/app")
+        monkeypatch.setenv("CIPHERMQ_HOME", str(top / "home"))
+        monkeypatch.setenv("XDG_CONFIG_HOME", str(top / "config"))
+        yield top
+
+
+def install(top, program, user=USER):
+    words = program.format(top=top).split()
+    return run(["service", "install", *words, "--user", user, "--directory", str(top)])
+
+
+def printed_steps(capsys):
+    return [line.strip() for line in capsys.readouterr().out.splitlines() if line.startswith("  ")]
+
+
+def give_files(capsys):
+    for step in printed_steps(capsys):
+        if step.startswith(("chown", "chmod", "install")):
+            subprocess.run(shlex.split(step), check=True)
+
+
+@pytest.mark.parametrize("storage", ["", "home", "home/ca", "home/identities", "home/admin"])
+def test_the_broker_gets_no_directory_with_other_keys(top, capsys, monkeypatch, storage):
+    monkeypatch.setenv("CIPHERMQ_STORAGE__DIRECTORY", str(top / storage))
+    assert install(top, BROKER) == 2
+    said = capsys.readouterr()
+    assert f"keys in {top}/home/" in said.err
+    assert not said.out
+    assert not list(top.glob("*.service"))
+    assert run(["config", "check"]) == 0
+    assert f"keys in {top}/home/" in capsys.readouterr().err
+
+
+def test_a_configuration_beside_the_ca_is_refused(top, capsys):
+    (top / "home/config.toml").touch()
+    assert install(top, "broker --config {top}/home/config.toml") == 2
+    assert f"keys in {top}/home/" in capsys.readouterr().err
+
+
+def test_the_broker_gets_a_ca_key_only_if_its_configuration_allows_that(top, monkeypatch):
+    shutil.copy(top / "home/ca/ca.key", top / "home/server")
+    assert install(top, BROKER) == 2
+    monkeypatch.setenv("CIPHERMQ_TLS__ALLOW_AUTHORITY_KEY", "true")
+    assert install(top, BROKER) == 0
+
+
+@as_root
+def test_a_service_gets_no_state_directory_with_another_users_keys(top, capsys, monkeypatch):
+    assert run(["keys", "schedule", "--all"]) == 0
+    for name in ("billing", "shop"):
+        assert run(["identity", "mount", name, f"{top}/{name}", "--state", f"{top}/state"]) == 0
+    monkeypatch.setenv("CIPHERMQ_IDENTITY", f"{top}/billing")
+    monkeypatch.setenv("CIPHERMQ_STATE_HOME", f"{top}/state")
+    capsys.readouterr()
+    assert install(top, "billing", "daemon") == 0
+    give_files(capsys)
+    assert install(top, "billing", "daemon") == 0
+    assert install(top, "billing", "nobody") == 2
+    assert f"keys in {top}/state/" in capsys.readouterr().err
+
+
+@as_root
+@pytest.mark.parametrize("change", ["chown nobody", "chmod o+w"])
+@pytest.mark.parametrize("part", ["", "bin/python", "packages", "packages/library/module.py"])
+def test_the_timer_warns_of_code_that_another_user_can_change(
+    top, capsys, monkeypatch, part, change
+):
+    venv = top / "venv"
+    for file in (venv / "bin/python", venv / "packages/library/module.py"):
+        file.parent.mkdir(parents=True)
+        file.touch()
+    monkeypatch.setattr(sys, "executable", str(venv / "bin/python"))
+    monkeypatch.setattr(site, "getsitepackages", lambda: [str(venv / "packages")])
+    if (path := changeable_code.find(venv / "bin/python", "root")) is not None:
+        assert not path.is_relative_to(top)
+        pytest.skip(f"another user can change {path}, which is part of this installation")
+    assert run(["ca", "enrol", "--server"]) == 0
+    subprocess.run([*change.split(), venv / part], check=True)
+    assert install(top, "renewal") == 0
+    assert f"through {venv / part}:" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("program", PROGRAMS)
+@pytest.mark.parametrize(
+    ("link", "pwd"), [("live", "{top}/live/app"), ("current", ""), ("current", "/")]
+)
+def test_a_unit_follows_the_link_to_the_next_release(top, monkeypatch, program, link, pwd):
+    (top / link).symlink_to("releases/1")
+    monkeypatch.setenv("PWD", pwd.format(top=top))
+    monkeypatch.setattr(sys, "executable", f"{top}/releases/1/venv/bin/python")
+    assert install(top, program) == 0
+    (text,) = map(units.read, top.glob("*.service"))
+    assert f"ExecStart={top}/{link}/venv/bin/python " in text
+    assert "releases/1" not in text
+
+
+def test_an_installation_from_the_release_itself_names_the_link(top, capsys, monkeypatch):
+    (top / "current").symlink_to("releases/1")
+    monkeypatch.setenv("PWD", str(Path.cwd()))
+    assert install(top, "billing") == 0
+    assert f"{top}/current/app" in capsys.readouterr().err
+
+
+@as_root
+def test_a_unit_does_not_follow_a_link_that_a_stranger_has_made(top):
+    (top / "current").symlink_to("releases/1")
+    os.lchown(top / "current", 12345, 12345)
+    assert install(top, "billing") == 0
+    assert "/current" not in units.read(top / "ciphermq-billing.service")
+
+
+@pytest.mark.parametrize("program", PROGRAMS)
+@pytest.mark.parametrize("user", [USER, "daemon"])
+def test_a_repeated_installation_replaces_the_running_process(top, capsys, program, user):
+    assert install(top, f"{program} --name first") == 0
+    assert "restart" not in capsys.readouterr().out
+    assert install(top, f"{program} --name first", user) == 0
+    steps = printed_steps(capsys)
+    assert steps[-3:-1] == ["systemctl daemon-reload", "systemctl try-restart first"]
+    assert (steps[0] == "systemctl stop first") == (user != USER)
+    assert install(top, f"{program} --name second", user) == 0
+    assert "systemctl disable --now first" in capsys.readouterr().err
+
+
+@as_root
+@pytest.mark.extended
+@pytest.mark.parametrize("end", [CommandProcess.stop, CommandProcess.kill])
+def test_the_units_users_get_what_root_has_left_from_its_trials(top, capsys, monkeypatch, end):
+    subprocess.run(["chown", "-R", "nobody", "."], check=True)
+    variables = {"CIPHERMQ_HOME": f"{top}/home", "CIPHERMQ_LOGGING__DIRECTORY": f"{top}/logs"}
+    trials = [
+        CommandProcess(words[0], words, log=top / "output", environment=variables)
+        for words in (["run", "billing"], ["server"])
+    ]
+    try:
+        trials[0].wait_for("the service is ready", 90)
+    finally:
+        for trial in trials:
+            end(trial)
+    with closing(sqlite3.connect("unrelated.db")) as db:
+        db.execute("CREATE TABLE secrets (text)")
+
+    monkeypatch.setenv("CIPHERMQ_LOGGING__DIRECTORY", f"{top}/logs")
+    assert install(top, BROKER, "daemon") == install(top, "billing", "nobody") == 0
+    give_files(capsys)
+    for pattern, owner in {
+        "logs/*": "daemon",
+        "home/server/**/*": "daemon",
+        "home/identities/billing/**/*": "nobody",
+        "releases/1/app/billing.db*": "nobody",
+        "releases/1/app/unrelated.db": "root",
+        "home/ca/*": "root",
+    }.items():
+        assert {path.owner() for path in top.glob(pattern)} == {owner}, pattern
+
+
+def test_a_shared_log_directory_keeps_its_owner(top, capsys, monkeypatch):
+    monkeypatch.setenv("CIPHERMQ_LOGGING__DIRECTORY", str(top))
+    assert install(top, BROKER, "daemon") == 0
+    said = capsys.readouterr()
+    assert f"chown -R daemon: {top}/home/server\n" in said.out
+    assert "logging.directory" in said.err
