@@ -125,7 +125,8 @@ def test_a_queue_works_after_a_purge_new_limits_and_a_pause(deployment: Deployme
         send("purged")
         do(*commands(BROKER_DATA, "The disk is full"))
         send("kept")
-        do(*commands("queue-limits"), *commands("runbooks/queues", "Why is my queue stuck?"))
+        do(*commands("operations/broker", "Change a queue's size limit or time to live"))
+        do(*commands("runbooks/queues", "Why is my queue stuck?"))
         assert receive() == "kept"
 
 
