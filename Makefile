@@ -26,7 +26,7 @@ export PATH := $(PATH):/usr/sbin
 SHELL       := /bin/bash
 .SHELLFLAGS := -euo pipefail -c
 .DEFAULT_GOAL := help
-.PHONY: help demo check test test-all soak test-released test-without test-versions test-pythons test-lowest test-postgres test-fips test-deploy faults simulate simulate-years simulate-history simulate-branches fuzz services everyday-services lint format bench docs site drill lock clean
+.PHONY: help demo check test test-all soak test-released test-without test-versions test-pythons test-lowest test-postgres test-fips test-deploy test-systemd faults simulate simulate-years simulate-history simulate-branches fuzz services everyday-services lint format bench docs site drill lock clean
 
 help: ## this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-17s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -73,6 +73,10 @@ test-fips: ## FIPS 140 mode, on an OpenSSL from conda-forge that is in it
 
 test-deploy: $(VENV)/.dev services ## the tests that need Vault or Helm, which `make test-all` skips without them
 	@TOOLS_REQUIRED=1 $(BIN)/python -m pytest tests/system/deploy/test_{vault,helm}.py $(ARGS)
+
+test-systemd: $(VENV)/.dev ## the guide to one server under a real systemd, in an emulated machine; needs root on x86-64 Debian
+	@tests/services systemd
+	@PYTHONPATH=tests $(BIN)/python -m manual.systemd_guest $(or $(GUEST),$(VENV)/systemd)
 
 faults: $(VENV)/.dev services ## random kills, cuts, full disks and restarts in a cluster (ARGS='--faults 200')
 	@PYTHONPATH=tests $(BIN)/python -m cluster.faults $(ARGS)
