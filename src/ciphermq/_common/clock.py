@@ -82,9 +82,13 @@ class RemoteClock:
         self._offset_ms = said_ms - source.clock_gettime_ns(_STEADY) // 1_000_000
         self._machine = machine
 
+    def skew_ms(self, now_ms: int) -> int:
+        """Return how far the other machine's time is ahead of our time, `now_ms`."""
+        return self._offset_ms + source.clock_gettime_ns(_STEADY) // 1_000_000 - now_ms
+
     def check(self, now_ms: int) -> None:
         """Raise `ClockWrong` if our time, `now_ms`, is too far from the other machine's time."""
-        skew_ms = self._offset_ms + source.clock_gettime_ns(_STEADY) // 1_000_000 - now_ms
+        skew_ms = self.skew_ms(now_ms)
         if abs(skew_ms) > limits.CLOCK_SKEW * 1000:
             ahead = "behind" if skew_ms > 0 else "ahead of"
             raise ClockWrong(

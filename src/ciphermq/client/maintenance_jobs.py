@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import math
-from contextlib import suppress
 from functools import partial
 from typing import Final
 
@@ -12,13 +11,11 @@ from ciphermq._common.clock import now_ms
 from ciphermq._common.telemetry import get_logger
 from ciphermq._common.threads import in_thread
 from ciphermq.client.connection.alerts import key_service_checks
-from ciphermq.client.connection.reconnect import RETIRE_POLL
 from ciphermq.client.context import ClientContext
 from ciphermq.client.groups import Groups
 from ciphermq.client.identity.identity import Identity
 from ciphermq.client.maintenance import Job, Schedule, Trigger
 from ciphermq.crypto.pki import dates, names
-from ciphermq.errors import ClockWrong
 
 _CHECKS_IN_A_LIFETIME: Final = 12
 
@@ -77,25 +74,9 @@ def _longest_interval(identity: Identity) -> float:
 
 
 async def _compare_clocks(context: ClientContext) -> None:
-    """Reconnect to read the broker's clock again, if this machine's clock has jumped.
-
-    The broker's time is known only from the connection's HELLO. Both clocks may have been equally
-    wrong then, and may have been corrected since.
-    """
-    connection = await context.connected()
-    if connection.replacing:
-        return
-    for time_ms in (now_ms(), now_ms() + connection.skew_ms):
-        with suppress(ClockWrong):
-            connection.clock.check(time_ms)
-            return
-    connection.replacing = True
-    context.connection.replace(connection)
-    # Wait for the new connection, because the following jobs need its clock reading.
-    with suppress(TimeoutError):
-        async with asyncio.timeout(context.timeouts.request):
-            while context.connection.current is connection:  # noqa: ASYNC110 - rare, and brief
-                await asyncio.sleep(RETIRE_POLL)
+    """Read the broker's clock again if ours has jumped, because the following jobs rely on it."""
+    await context.connected()
+    await context.connection.compare_clocks(context.timeouts.request)
 
 
 async def _exchange_crls(context: ClientContext) -> None:

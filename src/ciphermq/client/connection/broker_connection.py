@@ -13,6 +13,7 @@ from collections.abc import Awaitable, Callable
 from types import UnionType
 from typing import Any, Final, Protocol, TypeVar, cast
 
+from ciphermq._common import limits
 from ciphermq._common.clock import RemoteClock, now_ms
 from ciphermq._common.escaping import printable
 from ciphermq._common.telemetry import get_logger
@@ -77,6 +78,9 @@ _RESULTS: Final[dict[type[Request], type | UnionType]] = {
 Results are checked because a hostile broker could send any value. For example, ``bytes()`` of a
 huge number would allocate that many zeros.
 """
+
+_SMALLEST_STEP_MS: Final = 1000
+"""A smaller change of the clock skew can come from a pause between two readings of the clocks."""
 
 
 class DeliverySink(Protocol):
@@ -198,6 +202,15 @@ class BrokerConnection:
     def _read_clock(self, broker_ms: int) -> None:
         self.skew_ms = broker_ms - now_ms()
         self.clock = RemoteClock(broker_ms, f"the broker's ({self.peer})")
+
+    def needs_clock_reading(self) -> bool:
+        """Return whether the clocks seem to disagree, but ours was set after we read the broker's.
+
+        The broker's clock may have been set too, as it always is on the same machine.
+        """
+        skew_ms = self.clock.skew_ms(now_ms())
+        was_set = abs(skew_ms - self.skew_ms) > _SMALLEST_STEP_MS
+        return was_set and abs(skew_ms) > limits.CLOCK_SKEW * 1000
 
     def _awaits_answer(self) -> bool:
         if self._requests or not self.settled:

@@ -11,6 +11,7 @@ when all outstanding answers have arrived on it.
 from __future__ import annotations
 
 import asyncio
+import math
 from collections import deque
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from typing import Final, Protocol
@@ -44,6 +45,9 @@ REASONS_REMEMBERED: Final = 16
 Remembering only the last reason is not enough: a URL may name several servers, which are tried in
 random order, and each may fail for a different reason.
 """
+
+_CLOCK_READING_INTERVAL: Final = 2.0
+"""The fewest seconds between two reconnections that only serve to read the broker's clock."""
 
 _log = get_logger("client")
 _user_log = get_logger("client.connection")
@@ -124,6 +128,7 @@ class ReconnectingConnection:
         self._closed = False
         self._down_since = self._loop.time()
         self._last_error: Exception | None = None
+        self._clock_asked_at = -math.inf
 
     # --- for its users ----------------------------------------------------------------------------
 
@@ -184,6 +189,29 @@ class ReconnectingConnection:
             raise WaitTimeout(f"waited {limit:.3g} s for a connection: {self.describe()}") from None
         finally:
             self._waiting.pop(waiting, None)
+
+    async def compare_clocks(self, limit: float) -> bool:
+        """Read the broker's clock again if a step of ours has made them seem to disagree.
+
+        Return whether `broker_clock` has a new reading. The broker tells its time in a connection's
+        HELLO, so this replaces the connection, once for each step. All callers share one attempt,
+        and wait only until that attempt fails or has taken `limit` seconds.
+        """
+        connection = self.current
+        if connection is None or not connection.needs_clock_reading():
+            return False
+        while self.current is connection:
+            elapsed = self._loop.time() - self._clock_asked_at
+            if connection.replacing:
+                if self._last_error is not None or elapsed > limit:
+                    return False
+            elif elapsed >= _CLOCK_READING_INTERVAL:
+                self._clock_asked_at = self._loop.time()
+                self._last_error = None
+                connection.replacing = True
+                self.replace(connection)
+            await asyncio.sleep(RETIRE_POLL)
+        return self.current is not None
 
     def describe(self) -> str:
         """Return the state of the connection, for error messages."""

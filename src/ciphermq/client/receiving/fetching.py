@@ -31,6 +31,7 @@ async def fetch(
 
     If this machine can't open the messages now, they are requeued and a `ReceiverFault` is raised.
     """
+    await context.connection.compare_clocks(context.timeouts.request)
     connection = await context.connection.wait_connected(context.timeouts.request)
     # Registering may sign a new key record with the current date. So first check this machine's
     # clock against the broker's.

@@ -21,7 +21,7 @@ from ciphermq.client.peer_keys.key_cache import KeyCache
 from ciphermq.client.sending.crl_forwarding import CrlForwarding, crl_numbers_to_send, is_forwarded
 from ciphermq.client.sending.streams import SenderStreams, StreamNumbers, numbers_messages
 from ciphermq.crypto.sealing.seal import BatchSealer, ReceiverKey
-from ciphermq.errors import BatchExpired, TokenAway, UsageError
+from ciphermq.errors import BatchExpired, ClockWrong, TokenAway, UsageError
 from ciphermq.protocol import ids
 from ciphermq.protocol.body import Body
 from ciphermq.protocol.envelope import check_header_size
@@ -227,8 +227,14 @@ class Sealer:
         """
         now = now_ms()
         prepared = self._prepare(route, keys, now)
-        if (broker_clock := self._context.connection.broker_clock) is not None:
-            broker_clock.check(now)
+        try:
+            self._check_clock(now)
+        except ClockWrong:
+            if not await self._context.connection.compare_clocks(self._context.timeouts.request):
+                raise
+            now = now_ms()
+            prepared = self._prepare(route, keys, now)
+            self._check_clock(now)
         if 0 < expires_ms <= now:
             raise BatchExpired("the time to live of these messages expired before they were sent")
         if prepared.forwarded_crls:
@@ -246,6 +252,10 @@ class Sealer:
         )
         data = await self._with_token(seal) if prepared.signer.blocking else seal()
         return SealedBatch(batch_id, data, numbered is not None)
+
+    def _check_clock(self, now: int) -> None:
+        if (broker_clock := self._context.connection.broker_clock) is not None:
+            broker_clock.check(now)
 
     async def _with_token(self, seal: Callable[[], bytes]) -> bytes:
         """Call `seal` in a thread, and retry while the hardware token is unavailable."""

@@ -331,6 +331,8 @@ class QueueSubscription:
                     self._end_placeholder()
                     await self._change(None)
                     continue
+                if await self._context.connection.compare_clocks(self._context.timeouts.request):
+                    continue
                 try:
                     await self._consume_on(connection)
                     self._served, token_is_unavailable, refusals = connection, False, 0
