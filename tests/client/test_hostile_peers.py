@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import io
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -196,3 +197,28 @@ async def test_a_resumed_upload_checks_the_brokers_count_of_chunks(
     monkeypatch.setattr(alice._context, "request", lie)
     with pytest.raises(RemoteProtocolError):
         await alice.sender("bob").send_file(file)
+
+
+@pytest.mark.usefixtures("virtual_time")
+async def test_a_failed_upload_does_not_wait_long_for_a_broker_that_ignores_its_deletion(
+    alice: Client, bob: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    transport = type(alice._context.connection.current.transport)
+    send, now, ignored_at = transport.send, asyncio.get_running_loop().time, []
+
+    def drop_deletions(self: Any, frame: frames.Frame, **options: Any) -> None:
+        if isinstance(frame, frames.Delete):
+            ignored_at.append(now())
+        else:
+            send(self, frame, **options)
+
+    class BrokenStream(io.BytesIO):
+        def read(self, size: int) -> bytes:
+            if self.tell() >= 3 * MIB:
+                raise EOFError
+            return super().read(size)
+
+    monkeypatch.setattr(transport, "send", drop_deletions)
+    with pytest.raises(EOFError):
+        await alice.sender("bob").send_file(BrokenStream(bytes(5 * MIB)))
+    assert now() - ignored_at[0] < alice._context.timeouts.request / 2

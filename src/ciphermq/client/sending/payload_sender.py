@@ -295,8 +295,9 @@ class PayloadSender:
         """
         queue = naming.queue_of(self._context.name, payload)
         if self._context.connection.current is not None:
-            with suppress(CipherMQError):
-                await self._context.request(frames.Delete, limit=_DISCARD_TIMEOUT, queue=queue)
+            with suppress(CipherMQError, TimeoutError):
+                async with asyncio.timeout(_DISCARD_TIMEOUT):
+                    await self._context.request(frames.Delete, queue=queue)
 
     # --- sealing ------------------------------------------------------------------------------
 
