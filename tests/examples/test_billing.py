@@ -11,7 +11,7 @@ def test_each_order_gets_one_invoice(tmp_path: Path) -> None:
     words = [sys.executable, EXAMPLE / "demo.py"]
     done = subprocess.run(words, cwd=tmp_path, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr
-    assert done.stdout.splitlines()[3:] == [f"order {each} has 1 invoice" for each in (1, 2, 3)]
+    assert done.stdout.splitlines()[-3:] == [f"order {each} has 1 invoice" for each in (1, 2, 3)]
     assert list(tmp_path.iterdir()) == []
 
 

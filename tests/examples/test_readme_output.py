@@ -15,6 +15,7 @@ ROOT = Path(__file__).resolve().parents[2]
 @pytest.mark.parametrize(
     "example",
     [
+        "billing",
         "pubsub",
         pytest.param("celery_beat", marks=pytest.mark.extended),
         pytest.param("django_celery", marks=pytest.mark.extended),
@@ -30,4 +31,6 @@ def test_the_demo_prints_what_its_readme_shows(example, tmp_path):
     words = [sys.executable, ROOT / program]
     done = subprocess.run(words, cwd=tmp_path, capture_output=True, text=True, check=False)
     assert (done.returncode, done.stdout) == (0, shown), done.stderr
+    if example in ("billing", "pubsub"):  # these narrate their outage
+        assert done.stderr == ""
     assert list(tmp_path.iterdir()) == []
