@@ -5,12 +5,15 @@ from __future__ import annotations
 import json
 import logging
 import sys
+from functools import partial
 
 import pytest
 
+from ciphermq import Service
 from ciphermq._common.telemetry.formats import ConsoleFormatter, JsonFormatter
 from support.service_processes import started
 from support.services import place
+from support.waiting import until_async
 
 pytestmark = pytest.mark.extended
 
@@ -91,3 +94,59 @@ def test_each_format_has_the_traceback(formatter):
     text = formatter.format(record)
     assert "in raw_decode" in text
     assert "JSONDecodeError" in text
+
+
+@pytest.mark.parametrize("when", ["before", "while it runs"])
+async def test_a_running_service_logs_although_its_loggers_were_disabled(
+    when, file, broker, caplog, monkeypatch
+):
+    service = Service("billing", database=file, identity=broker.identity("billing"))
+
+    @service.handler(senders="billing")
+    def job(what: str, db):
+        raise LookupError("no prices")
+
+    # `fileConfig` does this to every logger, but would also remove pytest's handlers.
+    disable = partial(monkeypatch.setattr, logging.getLogger("ciphermq.client"), "disabled", True)
+    if when == "before":
+        disable()
+    async with service.lifespan():
+        if when != "before":
+            disable()
+        with service.transaction() as db:
+            service.send(db, "job", to="billing")
+        await until_async(lambda: "a message is rejected" in caplog.text)
+    assert caplog.text.count("a handler failed") == 2
+    assert "the service is ready" not in caplog.text  # the root logger's level still applies
+
+
+SETTINGS = """
+INSTALLED_APPS = ["ciphermq.django"]
+LOGGING = {{"version": 1, "handlers": {{"all": {{"class": "logging.StreamHandler"}}}}}} | {config}
+"""
+
+
+@pytest.mark.parametrize(
+    ("config", "has_own_info", "has_our_info"),
+    [
+        ({}, True, True),
+        ({"root": {"handlers": ["all"], "level": "WARNING"}}, False, True),
+        ({"root": {"handlers": ["all"], "level": "ERROR"}}, False, False),
+        ({"loggers": {"ciphermq.client": {"handlers": ["all"], "level": "WARNING"}}}, True, False),
+    ],
+)
+def test_djangos_command_keeps_the_projects_levels(
+    config, has_own_info, has_our_info, tmp_path, broker, shop
+):
+    broker.connect_sync("billing").update_queue("billing", max_tries=1)
+    place(shop, 1)
+    (tmp_path / "settings.py").write_text(SETTINGS.format(config=config))
+    module = MODULE.format(set_up="", in_handler="")
+    with started(
+        broker, tmp_path, module, "django ciphermq_run app --settings settings"
+    ) as program:
+        program.wait_for("a message is rejected")
+        program.process.terminate()
+        program.process.wait()
+    lines = ("billing order 1", "the service has stopped", "a message is rejected")
+    assert [program.log.count(each) for each in lines] == [has_own_info, has_our_info, 1]
