@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+import bdb
 import gc
-import importlib
 import subprocess
 import sys
 import threading
@@ -39,6 +39,7 @@ def look():
         assert not debugger._has_stopped_a_thread()
     finished.append(True)
 
+tracer = bdb.Bdb().trace_dispatch  # without a debugger, no stack is inspected
 finished = []
 gc.freeze()
 gc.set_threshold(50)
@@ -102,7 +103,7 @@ def test_a_stop_lasts_while_the_developer_steps(tmp_path, commands: str, stopped
 
 def test_a_look_at_the_stacks_keeps_no_local_variable_alive():
     """A cursor that stays alive would keep its locks, even after its connection is closed."""
-    importlib.import_module("bdb")  # without a debugger's module, no stack is inspected
+    _tracer = bdb.Bdb().trace_dispatch  # without a debugger, no stack is inspected
 
     def work():
         cursor = threading.Event()
@@ -116,3 +117,18 @@ def test_a_look_at_the_stacks_keeps_no_local_variable_alive():
         assert work()() is None
     finally:
         gc.enable()
+
+
+IMPORTING_PROGRAM = """
+import doctest, pdb, sys
+from ciphermq._common import debugger
+
+sys.addaudithook(lambda event, _: event == "sys._current_frames" and print("inspected"))
+unused = pdb.Pdb(readrc=False)
+print(debugger._has_stopped_a_thread())
+"""
+
+
+def test_no_stack_is_inspected_for_a_debugger_that_is_only_imported():
+    output = subprocess.check_output([sys.executable, "-c", IMPORTING_PROGRAM], text=True)
+    assert output.split() == ["False"]

@@ -308,3 +308,36 @@ def test_first_and_last_timeouts_are_errors(database, broker, shop, caplog):
     errors = [each for each in caplog.records if each.levelname == "ERROR" and each.exc_info]
     assert [each.exc_info[0] for each in errors] == [TimeoutError] * 2
     assert caplog.text.count("a handler has timed out") > 2
+
+
+IDLE = """
+import asyncio, asyncpg
+from ciphermq.client.outbox.postgres import postgres_tables
+
+postgres_tables.OUTBOX_LEASE = 1.0
+
+@service.handler(senders="billing", transaction=False)
+def ignore(job: str):
+    pass
+
+async def wait_for_renewals():
+    db = await asyncpg.connect(os.environ["DATABASE_URL"])
+    query = "SELECT fence AS applications FROM ciphermq_outbox_relay"
+    first = await db.fetchval(query)
+    while await db.fetchval(query) < first + 4:
+        await asyncio.sleep(0.1)
+    await db.close()
+
+with TemporaryBroker() as broker:
+    broker.run(service, database=os.environ["DATABASE_URL"])
+    asyncio.run(wait_for_renewals())
+    sentry_sdk.capture_message("an event with breadcrumbs")
+"""
+
+
+def test_sentry_records_the_applications_queries_but_no_poll(database, tmp_path):
+    options = {"traces_sample_rate": 1.0}
+    ended = run_with_sentry(tmp_path, IDLE, "app.py", options=options, DATABASE_URL=database.url)
+    assert ended.returncode == 0, ended.stderr
+    queries = set(re.findall(r'"((?:SELECT|UPDATE|INSERT|BEGIN|COMMIT)[^"]*)', ended.stdout))
+    assert queries == {"SELECT fence AS applications FROM ciphermq_outbox_relay"}

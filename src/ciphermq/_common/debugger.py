@@ -3,7 +3,8 @@
 The time that a developer spends at a breakpoint must not count towards a handler's timeout.
 Debuggers don't announce that they have stopped a thread. So a watching thread searches the other
 threads' stacks for the functions in which debuggers wait. The event loop can't do that, because the
-breakpoint may be in the loop.
+breakpoint may be in the loop. Many libraries import a debugger's module in production too, so the
+stacks are searched only while a debugger traces the process.
 
 With pdb and its relatives, a thread counts as stopped until the developer types `continue`, and so
 also while it steps over a slow line.
@@ -25,15 +26,12 @@ from typing import Final
 from ciphermq._common import clock
 
 _INTERVAL: Final = 0.25
-"""Seconds between two inspections of the threads' stacks."""
+"""Seconds between two checks for a debugger."""
 
-_STOPPING_FUNCTIONS: Final = {
-    # pdb, ipdb, PuDB and most other terminal debuggers are built on this module.
-    "bdb": ("user_line", "user_call", "user_return", "user_exception", "user_opcode"),
-    # The debugger of VS Code and PyCharm.
-    "_pydevd_bundle": ("do_wait_suspend",),
-}
-"""For each debugger's module, the functions in which a stopped thread waits."""
+_STOPPING_FUNCTIONS: Final = frozenset(
+    {"user_line", "user_call", "user_return", "user_exception", "user_opcode", "do_wait_suspend"}
+)
+"""The functions in which a stopped thread waits. The last is pydevd's, and the others are bdb's."""
 
 
 class UnstoppedThread(threading.Thread):
@@ -102,14 +100,29 @@ def is_stopped() -> bool:
     return resumed_at() == math.inf
 
 
+def _is_bdb_tracing() -> bool:
+    """Return whether pdb, ipdb, PuDB or another debugger that is built on `bdb` is in use.
+
+    Python doesn't show one thread the trace function of another, and an audit hook would slow the
+    process down for ever. But such a debugger's trace function is its bound method
+    `trace_dispatch`, which holds a reference to the function in the class. So that function then
+    has more references than a function to which only the class refers.
+    """
+    base = getattr(sys.modules.get("bdb"), "Bdb", None)
+    if base is None:
+        return False
+    return sys.getrefcount(base.trace_dispatch) != sys.getrefcount(base.get_all_breaks)
+
+
+def _is_pydevd_started() -> bool:
+    """Return whether the debugger of VS Code or PyCharm has been started in this process."""
+    constants = sys.modules.get("_pydevd_bundle.pydevd_constants")
+    holder = getattr(constants, "GlobalDebuggerHolder", None)
+    return getattr(holder, "global_dbg", None) is not None
+
+
 def _has_stopped_a_thread() -> bool:
-    names = {
-        name
-        for module, functions in _STOPPING_FUNCTIONS.items()
-        if module in sys.modules
-        for name in functions
-    }
-    if not names:
+    if not (_is_bdb_tracing() or _is_pydevd_started()):
         return False
     with _collector_paused():
         tops = sys._current_frames()  # noqa: SLF001 - it is documented
@@ -119,7 +132,8 @@ def _has_stopped_a_thread() -> bool:
         tops[threading.get_ident()] = sys._getframe(1)  # noqa: SLF001 - it is documented
         frames = (frame for top in tops.values() for frame, _ in traceback.walk_stack(top))
         return any(
-            (frame.f_code.co_name in names and _is_in_debugger(frame)) or _is_stepped(frame)
+            (frame.f_code.co_name in _STOPPING_FUNCTIONS and _is_in_debugger(frame))
+            or _is_stepped(frame)
             for frame in frames
         )
 

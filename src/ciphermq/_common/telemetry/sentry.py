@@ -83,6 +83,40 @@ def hiding_payloads() -> Iterator[None]:
         yield
 
 
+@contextmanager
+def ignoring_queries() -> Iterator[None]:
+    """Keep the SDK from recording asyncpg's queries in the block, and in the tasks that it starts.
+
+    Each poll of an idle relay would otherwise upload a span, which counts towards the application's
+    quota, and would push one of the application's own breadcrumbs out.
+    """
+    if (sdk := _started_sdk()) is None:
+        yield
+        return
+    with sdk.new_scope() as scope:
+        if not isinstance(client := sdk.get_client(), _ClientWithoutAsyncpg):
+            scope.client = _ClientWithoutAsyncpg(client)
+        yield
+
+
+class _ClientWithoutAsyncpg:
+    """Stands in for the application's Sentry client, but lacks the integration for asyncpg.
+
+    The SDK has no switch for a single block. But before each query, it asks the current scope's
+    client whether that integration is enabled.
+    """
+
+    def __init__(self, client: Any) -> None:
+        self._client = client
+
+    def get_integration(self, name_or_class: object) -> object:
+        name = getattr(name_or_class, "identifier", name_or_class)
+        return None if name == "asyncpg" else self._client.get_integration(name_or_class)
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._client, name)
+
+
 def _started_sdk() -> Any:
     """Return Sentry's SDK module, or None if it is not started or is older than version 2."""
     sdk = sys.modules.get(SDK)

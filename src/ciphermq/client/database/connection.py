@@ -29,6 +29,7 @@ from functools import partial
 from typing import Any, Final, TypeVar, cast
 
 from ciphermq._common import clock, greenlets, limits, threads
+from ciphermq._common.telemetry import sentry
 from ciphermq.client.database import failures, shortage
 from ciphermq.client.database.guard import DURABLE
 from ciphermq.client.database.guard_hooks import STANDBY_WAIT
@@ -143,7 +144,7 @@ class OwnConnection:
     @contextmanager
     def watching(self, text: str, interval: float, on_end: Callable[[], None]) -> Iterator[None]:
         """Repeat a query while the block runs, and call `on_end` when it finds a row or fails."""
-        with self._starting, _untraced():
+        with self._starting, _untraced(), sentry.ignoring_queries():
             watch = self._started().watch(text, interval, on_end)
         try:
             yield
@@ -260,7 +261,8 @@ class _DatabaseSession:
         login.shortage.on_refusal(self._release)
 
     def submit(self, work: Coroutine[Any, Any, T]) -> Future[T]:
-        with _untraced():  # the task copies this context, so it is not traced either
+        # The task copies this context, so it is not traced either.
+        with _untraced(), sentry.ignoring_queries():
             return asyncio.run_coroutine_threadsafe(work, self._loop)
 
     def watch(self, text: str, interval: float, on_end: Callable[[], None]) -> Watch:
