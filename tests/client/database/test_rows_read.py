@@ -334,6 +334,53 @@ def test_a_receipt_searches_only_the_key_of_its_own_subscriber(explaining, monke
     assert bookings <= read < bookings * len(SUBSCRIBERS) / 2
 
 
+ENDED_ENTRIES = """
+    TRUNCATE ciphermq_outbox_order, ciphermq_outbox_kept;
+    INSERT INTO ciphermq_outbox_order SELECT 7, n, 1, int8send(n) || int8send(n), int8send(n)
+        FROM generate_series(1::bigint, {entries}) n;
+    INSERT INTO ciphermq_outbox_kept (added, at_ms, route, expires_ms, due_ms, first_number, count,
+        receipts, id, data_key, body) SELECT place, 0, 7, 0, 0, 0, 1, 1, id, '', ''
+        FROM ciphermq_outbox_order WHERE place <= 1000;
+    ANALYZE ciphermq_outbox_order, ciphermq_outbox_kept;
+"""
+
+
+def repeated_scans(node):
+    """The scans of a plan that run once for each message, and read many rows each time."""
+    name = node.get("Index Name") or node.get("Relation Name", "")
+    rows = node["Actual Rows"] + node.get("Rows Removed by Filter", 0)
+    if name.startswith("ciphermq") and min(node["Actual Loops"], rows) >= 10:
+        yield f"{node['Node Type']} of {name}: {node['Actual Loops']} times {rows} rows"
+    for child in node.get("Plans", ()):
+        yield from repeated_scans(child)
+
+
+@pytest.mark.parametrize("keeps", [False, True])
+def test_a_receipt_for_many_messages_repeats_no_scan_for_each_message(explaining, keeps):
+    """The planner's choice depends on how many ids a statement has, relative to its table's size.
+    A few ids in a huge table, as in the tests above, always get an index."""
+    database, found = explaining, {}
+    ids = [number.to_bytes(8) * 2 for number in range(1, 1000)]
+    with (
+        closing(OwnConnection(database.url, TABLES)) as connection,
+        (database.server.directory / "server.log").open() as log,
+    ):
+        connection.create_tables()
+        for entries in (1000, 4000, 16_000):
+            database.execute(ENDED_ENTRIES.format(entries=entries))
+            for messages in (20, 50, 120, 400):
+                connection.run(
+                    key_order.advance(ids[messages : 2 * messages], keeps=keeps, routes=[7])
+                )
+                plans = list(plans_in(log.read()))
+                assert any("unnest" in plan["Query Text"] for plan in plans)
+                if scans := [scan for plan in plans for scan in repeated_scans(plan["Plan"])]:
+                    found[entries, messages] = scans
+            still_open = database.rows("SELECT count(*) FROM ciphermq_outbox_order WHERE state = 1")
+            assert still_open == [(entries - 590,)]
+    assert not found
+
+
 def test_a_read_outside_a_transaction_is_not_compiled(database):
     with closing(OwnConnection(database.url, TABLES)) as connection:
         connection.create_tables()

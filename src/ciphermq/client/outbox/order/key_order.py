@@ -264,6 +264,10 @@ def advance(bases: Sequence[bytes], *, keeps: bool, routes: Iterable[int] = ()) 
     """
     listed = ", ".join(f"{route:d}" for route in routes)
     of_routes = f" AND route IN ({listed})" if listed else ""
+    # PostgreSQL reads `route IN (7)` as an equality, and applies it to the joined list too. It then
+    # expects a list of one entry, and repeats its scan of the table for each entry. It draws no
+    # such conclusion from an array.
+    these = _THESE + (and_among("route", f"ARRAY[{listed}]::bigint[]") if listed else "")
     kept = _KEPT_ROWS if keeps else "0"
     for some in pages(bases):
         rows = yield Sql(
@@ -276,8 +280,8 @@ def advance(bases: Sequence[bytes], *, keeps: bool, routes: Iterable[int] = ()) 
             if not pending:
                 ended[bool(is_kept)].append((base, route))
         yield from together(
-            for_rows(f"DELETE FROM {TABLE} WHERE {_THESE}{of_routes}", ended[False]),
-            for_rows(f"UPDATE {TABLE} SET state = 2 WHERE {_THESE}{of_routes}", ended[True]),
+            for_rows(f"DELETE FROM {TABLE} WHERE {these}", ended[False]),
+            for_rows(f"UPDATE {TABLE} SET state = 2 WHERE {these}", ended[True]),
             for_any(
                 f"UPDATE {_WAITING} SET receipts = 1, again_ms = 0"
                 f" WHERE seq = ANY ($1::bigint[]) AND receipts = {HELD}",
