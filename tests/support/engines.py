@@ -99,7 +99,7 @@ def engine(request: pytest.FixtureRequest) -> Iterator[Engine]:
     monkeypatch = request.getfixturevalue("monkeypatch")
     # `peek`, `purge` and `redrive` wait a second for RabbitMQ, which a stalled machine can miss.
     monkeypatch.setattr("ciphermq.cluster.engine.browser._IDLE_TIMEOUT", TIMEOUT)
-    monkeypatch.setattr("ciphermq.cluster.engine.browser._POLLS", 1000)
+    monkeypatch.setattr("ciphermq.cluster.engine.administration._POLLS", 1000)
     postgres = request.getfixturevalue("cluster_database")
     in_background = request.getfixturevalue("cluster_cleanup")
     made: list[Broker] = []

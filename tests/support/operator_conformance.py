@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncIterator
 
 import pytest
@@ -12,14 +13,38 @@ from ciphermq.protocol.ids import new_batch_id
 from ciphermq.protocol.topology import QueueSpec
 from ciphermq.server.engine.interface import Engine, OldestSealed, PublishRequest
 from support.engine_conformance import Make
-from support.engine_kit import Payload, batch, consume, fetch, fetch_soon, publish
+from support.engine_kit import Payload, batch, consume, fetch, fetch_soon, publish, receive
 from support.waiting import until_async
 
 HOUR = 3_600_000
+MANY = 130
+"""More batches than a page holds, or a cluster's lowered windows and prefetch."""
 
 
 def sealed_at(at_ms: int, due_ms: int = 0) -> PublishRequest:
     return batch(batch_id=new_batch_id(at_ms), due_ms=due_ms)
+
+
+async def fill(engine: Engine, batches: int = MANY, count: int = 1) -> list[bytes]:
+    """Publish batches of `count` messages to the queue "q", and return their ids."""
+    await publish(engine, *(sent := [batch(count=count) for _ in range(batches)]))
+    return [each.header.batch_id for each in sent]
+
+
+async def fill_dead(engine: Engine, batches: int = MANY) -> list[bytes]:
+    """Make dead letters in "dead.q", and return their batches' ids in order."""
+    sent, owner = await fill(engine, batches), object()
+    for got in await engine.fetch("q", client="r", owner=owner, messages=batches):
+        await engine.nack(owner, got.tag, None, requeue=False)
+    return sent
+
+
+async def listed(engine: Engine, queue: str, page: int = 17) -> list[bytes]:
+    """Return the ids of all batches, read page by page with offsets."""
+    found: list[bytes] = []
+    while rows := await engine.peek(queue, batches=page, offset=len(found)):
+        found += [each.batch_id for each in rows]
+    return found
 
 
 class OperatorConformance:
@@ -137,3 +162,46 @@ class OperatorConformance:
             assert (await fetch_soon(engine, "q")).live == 0b100
         finally:
             await engine.stop()
+
+    async def test_looking_at_a_long_queue_keeps_its_order(self, engine: Engine) -> None:
+        sent = await fill(engine, 90)
+        assert (await engine.oldest_sealed(["q"], 0))[0].complete
+        sent += await fill(engine)
+        for offset, batches in (0, 3), (95, 40), (0, 1), (7, 100), (215, 10), (500, 1), (0, 50):
+            rows = await engine.peek("q", batches=batches, offset=offset)
+            assert [each.batch_id for each in rows] == sent[offset : offset + batches]
+        sent += await fill(engine, 5)
+        assert await asyncio.gather(listed(engine, "q"), listed(engine, "q", 100)) == [sent, sent]
+        assert (await receive(engine, len(sent))).ids() == sent
+
+    async def test_each_of_many_dead_letters_is_found_and_all_are_redriven_in_order(
+        self, engine: Engine
+    ) -> None:
+        dead = await fill_dead(engine)
+        assert await listed(engine, "dead.q") == await listed(engine, "dead.q") == dead
+        for each in [*dead, dead[70], dead[3]]:
+            found, _ = await engine.read_dead("dead.q", int.from_bytes(each))
+            assert found.batch_id == each
+        dropped, redriven = dead.pop(40), dead.pop(110)
+        await engine.drop_dead("dead.q", int.from_bytes(dropped))
+        await engine.redrive_dead("dead.q", int.from_bytes(redriven))
+        with pytest.raises(NotFound):
+            await engine.read_dead("dead.q", int.from_bytes(dropped))
+        assert await engine.redrive("dead.q", messages=35) == 35
+        assert await listed(engine, "dead.q") == dead[35:]
+        assert await engine.redrive("dead.q") == len(dead) - 35
+        assert await listed(engine, "dead.q") == []
+        assert (await receive(engine, len(dead) + 1)).ids() == [redriven, *dead]
+
+    async def test_a_refused_redrive_keeps_the_order_and_a_purge_removes_all(
+        self, engine: Engine
+    ) -> None:
+        def refuse(_: QueueSpec) -> None:
+            raise AccessRefused("the queue has another owner")
+
+        dead = await fill_dead(engine)
+        with pytest.raises(AccessRefused):
+            await engine.redrive("dead.q", check=refuse)
+        assert await listed(engine, "dead.q") == dead
+        assert await engine.purge("dead.q") == MANY
+        assert await engine.peek("dead.q", batches=5, offset=MANY - 5) == []

@@ -8,7 +8,16 @@ import pytest
 
 from ciphermq._common.clock import now_ms
 from ciphermq.cluster.catalog.topology import PostgresTopology
-from ciphermq.cluster.engine import RabbitEngine, ages, browser, pausing, roll_call
+from ciphermq.cluster.engine import (
+    RabbitEngine,
+    ages,
+    browser,
+    excerpts,
+    pausing,
+    reader,
+    roll_call,
+    scan,
+)
 from ciphermq.errors import PreconditionFailed, ResourceLimit
 from ciphermq.server.engine.interface import Engine, OldestSealed
 from support.engine_conformance import Make
@@ -25,6 +34,12 @@ class TestRabbitMQOperator(OperatorConformance):
     @pytest.fixture
     def make(self, vhost: Vhost, topology: PostgresTopology) -> Make:
         return lambda: RabbitEngine(options(vhost), topology)
+
+    @pytest.fixture(autouse=True)
+    def small_windows(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        monkeypatch.setattr(scan, "_MAX_WINDOW", 40)
+        monkeypatch.setattr(excerpts, "_MAX_BYTES", 80_000)
+        monkeypatch.setattr(reader, "_MAX_PREFETCH", 32)
 
     @pytest.fixture
     async def other(

@@ -7,25 +7,39 @@ operation has to cover both.
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Awaitable, Callable, Coroutine
+from contextlib import AsyncExitStack, suppress
+from functools import partial
+from typing import Any, Final, TypeVar
 
 from ciphermq._common.limits import MAX_PEEK
 from ciphermq.cluster.engine.backlog import Backlog
 from ciphermq.cluster.engine.browser import QueueBrowser
+from ciphermq.cluster.engine.connections import FAILURES
 from ciphermq.cluster.engine.declarations import Declarations
 from ciphermq.cluster.engine.deletion import ConditionalDeletion
 from ciphermq.cluster.engine.deliveries.delivered import DeliveredBatches
 from ciphermq.cluster.engine.deliveries.returns import Returns
-from ciphermq.cluster.engine.reader import QueueReaders, ready_entries
+from ciphermq.cluster.engine.reader import QueueReader, QueueReaders, ready_entries
 from ciphermq.cluster.engine.repair import TopologyRepair
 from ciphermq.cluster.engine.tasks import EngineTasks
 from ciphermq.cluster.engine.topology import ClusterTopology
 from ciphermq.cluster.payloads.delivery import PayloadDelivery
+from ciphermq.errors import Refused
 from ciphermq.server.broker import Broker
-from ciphermq.server.broker.dead_letters import RedriveCheck
+from ciphermq.server.broker.dead_letters import RedriveCheck, dead_letter_bit
 from ciphermq.server.broker.queues import Queue
 from ciphermq.server.engine.arrivals import Arrivals
 from ciphermq.server.engine.interface import Peeked
 from ciphermq.server.engine.queue_state import peeked
+
+T = TypeVar("T")
+
+_POLL_INTERVAL: Final = 0.05
+_POLLS: Final = 20
+"""How many times to check whether requeued batches are back in their queue. The wait is bounded
+because another server's consumer may take them.
+"""
 
 
 class QueueAdministration:
@@ -85,11 +99,12 @@ class QueueAdministration:
         await self._repaired(queue)
         self._arrivals.require(queue)
         here = sum(self._broker.purge(reader.key) for reader in self._readers.of(queue))
-        if await self._payloads.has_manifest(queue):
-            waiting, _ = await self._declarations.exact_counts(queue)
-            there = await self._browser.purge(queue, waiting, self._payloads.purged)
-        else:
-            there = await self._declarations.purge(queue)
+        async with self._browser.changing(queue):
+            if await self._payloads.has_manifest(queue):
+                waiting, _ = await self._declarations.exact_counts(queue)
+                there = await self._browser.purge(queue, waiting, self._payloads.purged)
+            else:
+                there = await self._declarations.purge(queue)
         self._backlog.emptied(queue)
         await self._declarations.recount(queue)
         return here + there
@@ -109,50 +124,70 @@ class QueueAdministration:
         left = min(batches, MAX_PEEK) - len(here)
         if left <= 0:
             return here
-        return here + await self._browser.peek(found, left, max(0, offset - len(held)))
+        return here + await self._finish(
+            self._browser.peek(found, left, max(0, offset - len(held)))
+        )
 
     async def redrive(
         self, queue: str, *, messages: int | None = None, check: RedriveCheck | None = None
     ) -> int:
         """Move dead letters back to their original queues; return how many messages."""
-        found, returned = await self._requeue_prefetched(queue)
-        waiting, _ = await self._declarations.exact_counts(queue)
-        moved = await self._browser.redrive(
-            found, messages, waiting=waiting, at_least=returned, check=check
-        )
-        await self._declarations.recount(queue)
-        return moved
+        return await self._change(queue, partial(self._browser.redrive, most=messages, check=check))
 
     async def read_dead(self, queue: str, broker_id: int) -> tuple[Peeked, bytes]:
         """Return the batch that contains the dead letter `broker_id`."""
-        found, _ = await self._requeue_prefetched(queue)
-        return await self._browser.read_dead(found, broker_id)
+        found = await self._repaired(queue)
+        self._arrivals.require(queue)
+        for reader in self._readers.of(queue):
+            for entry in reader.queue.dead_entries(broker_id):
+                sealed = self._store.fresh(entry.batch.seq)
+                waits = dead_letter_bit(entry, broker_id) & ~reader.queue.unacked_in(entry)
+                if waits and sealed is not None:
+                    return peeked(entry, sealed), bytes(sealed)
+        return await self._finish(self._browser.read_dead(found, broker_id))
 
     async def redrive_dead(self, queue: str, broker_id: int, check: RedriveCheck | None) -> None:
         """Move one dead letter back to its original queue."""
-        found, _ = await self._requeue_prefetched(queue)
-        await self._browser.redrive_dead(found, broker_id, check)
-        await self._declarations.recount(queue)
+        await self._change(queue, lambda found: self._browser.redrive_dead(found, broker_id, check))
 
     async def drop_dead(self, queue: str, broker_id: int) -> None:
         """Delete one dead letter."""
-        found, _ = await self._requeue_prefetched(queue)
-        await self._browser.drop_dead(found, broker_id, self._payloads.purged)
-        await self._declarations.recount(queue)
+        purged = self._payloads.purged
+        await self._change(queue, lambda found: self._browser.drop_dead(found, broker_id, purged))
 
-    async def _requeue_prefetched(self, queue: str) -> tuple[Queue, int]:
-        """Return the queue's prefetched but undelivered batches to RabbitMQ.
+    async def _finish(self, work: Coroutine[Any, Any, T]) -> T:
+        """Await `work`, which goes on even if its client disconnects."""
+        return await asyncio.shield(self._tasks.track(work))
 
-        Return the queue, and the number of those batches.
-        """
-        found = await self._repaired(queue)
-        self._arrivals.require(queue)
+    async def _change(self, name: str, work: Callable[[Queue], Awaitable[T]]) -> T:
+        """Await `work` while the queue is locked, and its prefetched batches are in RabbitMQ."""
+        queue = await self._repaired(name)
+        self._arrivals.require(name)
         await self._topology.learn()
-        returned = 0
-        for reader in self._readers.of(queue):
-            returned += len(ready_entries(reader.queue))
-            await self._returns.requeue_ready(reader)
-        return found, returned
+
+        async def change() -> T:
+            async with self._browser.changing(name), AsyncExitStack() as stack:
+                for reader in self._readers.of(name):
+                    if ready_entries(reader.queue):
+                        await stack.enter_async_context(reader.requeuing)
+                        stack.callback(reader.resume)
+                        await self._requeue_prefetched(reader)
+                return await work(queue)
+
+        return await self._finish(change())
+
+    async def _requeue_prefetched(self, reader: QueueReader) -> None:
+        """Stop a reader, and wait until its undelivered batches are back in RabbitMQ."""
+        # Ignore a lost channel: RabbitMQ then requeues its messages anyway.
+        with suppress(Refused, *FAILURES):
+            await reader.stop()
+        waiting, _ = await self._declarations.counts(reader.name)
+        expected = waiting + len(ready_entries(reader.queue))
+        await self._returns.requeue_ready(reader)
+        for _ in range(_POLLS):
+            if (await self._declarations.counts(reader.name))[0] >= expected:
+                return
+            await asyncio.sleep(_POLL_INTERVAL)
 
     async def with_dead_letters(self, name: str) -> Queue:
         """Return a queue, after publishing its dead letters that still wait in this server."""

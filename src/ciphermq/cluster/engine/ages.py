@@ -171,7 +171,7 @@ class SealingSurvey:
             # one that is too long.
             if consumers or batches > MAX_PEEK:
                 return _UNKNOWN
-            entries = [entry for entry, _ in await self._browser.first(queue, batches)]
+            entries = await asyncio.shield(self._browser.first(queue, batches))
         except Refused:
             return _UNKNOWN
         return _oldest_of(entries, since_ms) if len(entries) == batches else _UNKNOWN

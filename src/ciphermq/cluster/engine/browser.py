@@ -1,45 +1,43 @@
 """Peeks at, purges and redrives the batches that wait in RabbitMQ.
 
-RabbitMQ shows a message only by delivering it. A message that is requeued afterwards keeps its
-place, and counts as redelivered from then on.
+Each operation holds the queue's lock (`scan_locks`), and makes at most one pass over the queue
+(`scan`). Nothing stays unacked between two requests. A request that continues a listing is answered
+from what an earlier pass has seen (`excerpts`). A batch that a pass has read counts as redelivered.
 """
 
 from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
-from contextlib import asynccontextmanager
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager, suppress
 from typing import Final
+from weakref import WeakKeyDictionary
 
-import msgspec
 from aiormq import Channel
 from aiormq.abc import DeliveredMessage
 
 from ciphermq.cluster.engine import messages
 from ciphermq.cluster.engine.connections import FAILURES, ClusterConnection, close_channel
+from ciphermq.cluster.engine.declarations import Declarations
+from ciphermq.cluster.engine.excerpts import Excerpt, Excerpts
 from ciphermq.cluster.engine.messages import BatchState
-from ciphermq.cluster.engine.publisher import ConfirmedPublisher
+from ciphermq.cluster.engine.redrive import Redriver
+from ciphermq.cluster.engine.scan import MAX_WINDOWS, QueueScan
+from ciphermq.cluster.engine.scan_locks import ScanLocks
 from ciphermq.errors import (
-    AccessRefused,
-    BadRequest,
-    NotFound,
-    QueueFull,
+    BatchError,
     Refused,
     ResourceLimit,
     Unavailable,
-    Unroutable,
 )
 from ciphermq.protocol import bitmap
 from ciphermq.protocol.bitmap import Bitmap
-from ciphermq.protocol.ids import DEAD_PREFIX
 from ciphermq.server.broker.dead_letters import RedriveCheck, dead_letter_bit, no_dead_letter
 from ciphermq.server.broker.queues import Queue, QueueEntry, StoredBatch
 from ciphermq.server.engine.interface import Peeked
 from ciphermq.server.engine.queue_state import peeked
 
-_POLL_INTERVAL: Final = 0.05
-_POLLS: Final = 20
 _PURGE_PREFETCH: Final = 32
 """How many batches a purge fetches and removes at a time. The number is small because a batch can
 be a megabyte in size.
@@ -50,31 +48,35 @@ _SEARCH_TIMEOUT: Final = 20.0
 """The most seconds that a search through a queue for one batch may take. The search keeps every
 batch that it has looked at unacked, and it should end before the client's request times out.
 """
+_READ_AHEAD: Final = 4
+"""A scan that continues a listing reads this many times as far as it has to. So all scans of a long
+listing together read the queue less than three times.
+"""
+_CHANGED: Final = "changed "
+"""The prefix of the notice that an operator has removed messages from the named queue."""
 
 
 class QueueBrowser:
-    """Inspects, purges and redrives the batches in RabbitMQ's queues, for operators' commands."""
+    """Inspects, purges and redrives the batches in RabbitMQ's queues, for operators' commands.
+
+    A cancelled call could leave batches out of order, so callers must let each call finish.
+    """
 
     def __init__(
         self,
         connection: ClusterConnection,
-        publisher: ConfirmedPublisher,
-        queues: Mapping[str, Queue],
-        clock: Callable[[], int],
-        on_redrive: Callable[[BatchState, str, str, int], Awaitable[None]],
+        declarations: Declarations,
+        redriver: Redriver,
+        send_notice: Callable[[str], None],
     ) -> None:
-        """Prepare the browser. `queues` maps the name of every existing queue to the queue.
-
-        `on_redrive` is awaited after a dead letter has been published to its original queue, and
-        before it is removed from the dead-letter queue. Its arguments are the dead letter's state,
-        the dead-letter queue, the original queue, and the time.
-        """
         self._connection = connection
-        self._publisher = publisher
-        self._queues = queues
-        self._clock = clock
-        self._on_redrive = on_redrive
-        self._moved = 0
+        self._declarations = declarations
+        self._redriver = redriver
+        self._send_notice = send_notice
+        self._locks = ScanLocks(connection)
+        self._excerpts = Excerpts()
+        self._scanned: WeakKeyDictionary[Queue, int] = WeakKeyDictionary()
+        """How many batches the latest scan of each queue has read."""
         self.channels = 0
         """How many channels the browser has open. While one is open, RabbitMQ's message counts may
         be too low, because they leave out the batches that the channel has fetched.
@@ -93,49 +95,115 @@ class QueueBrowser:
             self.channels -= 1
             await close_channel(channel)
 
+    @asynccontextmanager
+    async def _scan(self, queue: Queue) -> AsyncIterator[QueueScan]:
+        """Yield a scan of a queue, and restore the order afterwards. The caller holds the lock."""
+        name = queue.spec.name
+        async with self._channel() as control:
+            waiting, _ = await self._declarations.exact_counts(name)
+            scan = QueueScan(self._connection, control, name, waiting)
+            try:
+                yield scan
+            finally:
+                # Without RabbitMQ the order can't be restored, but the block's outcome stands.
+                with suppress(Refused, *FAILURES):
+                    if scan.windows:
+                        await scan.take_requeued(self._scanned.get(queue, 0))
+                self._scanned[queue] = scan.taken
+                await scan.close()
+                await self._declarations.recount(name)
+
+    @asynccontextmanager
+    async def changing(self, name: str) -> AsyncIterator[None]:
+        """Lock a queue for a block that removes messages, and then drop all servers' excerpts."""
+        async with self._locks.holding(name):
+            try:
+                yield
+            finally:
+                self._excerpts.drop(name)
+                self._send_notice(_CHANGED + name)
+
+    def on_notice(self, notice: str) -> None:
+        """Drop the excerpt of a queue that another server has changed. Ignore other notices."""
+        if notice.startswith(_CHANGED):
+            self.forget(notice.removeprefix(_CHANGED))
+
+    def forget(self, name: str) -> None:
+        """Drop what is cached of a queue."""
+        self._excerpts.drop(name)
+
+    # --- looking ------------------------------------------------------------------------------
+
     async def peek(self, queue: Queue, batches: int, offset: int = 0) -> list[Peeked]:
         """Return the oldest batches that wait in RabbitMQ, after the first `offset`."""
-        return [peeked(*each) for each in await self.first(queue, batches, offset)]
+        name = queue.spec.name
+        if offset and name in self._excerpts:
+            waiting, _ = await self._declarations.counts(name)
+            cached = self._excerpts.get(name, waiting)
+            if cached and (page := cached.page(offset, batches, waiting)) is not None:
+                return page
+        excerpt = await self._read(queue, lambda at, _: at >= offset, batches, offset=offset)
+        return excerpt.rows[:batches]
 
-    async def first(
-        self, queue: Queue, batches: int, offset: int = 0
-    ) -> list[tuple[QueueEntry, bytes]]:
-        """Return the oldest batches that wait in RabbitMQ, each as an entry and its bytes."""
-        found, ready = [], 0
-        deadline = time.monotonic() + _SEARCH_TIMEOUT
-        async with self._channel() as channel:
-            for at in range(offset + batches):
-                if at < offset and time.monotonic() > deadline:
-                    raise ResourceLimit(
-                        f"a cluster reads through a queue for only {_SEARCH_TIMEOUT:g} s, and has "
-                        f"reached batch {at} of {queue.spec.name!r}: list fewer batches, or "
-                        "redrive older ones first"
-                    )
-                message = await channel.basic_get(queue.spec.name)
-                if message.delivery_tag is None:
-                    break
-                ready = ready or 1 + (message.message_count or 0)
-                state = messages.read(message.header.properties)
-                if state is not None and at >= offset:
-                    found.append((_entry(message, state, queue), message.body))
-        if ready:
-            await self._wait_for_requeue(queue.spec.name, ready)
+    async def read_dead(self, queue: Queue, broker_id: int) -> tuple[Peeked, bytes]:
+        """Return the batch that contains the dead letter `broker_id`."""
+        name = queue.spec.name
+        if name in self._excerpts:
+            waiting, _ = await self._declarations.counts(name)
+            cached = self._excerpts.get(name, waiting)
+            if cached and (found := cached.dead_letter(broker_id)):
+                return found
+        excerpt = await self._read(queue, lambda _, it: bool(dead_letter_bit(it, broker_id)), 1)
+        if (found := excerpt.dead_letter(broker_id)) is None:
+            raise no_dead_letter(name, broker_id)
         return found
 
-    async def _wait_for_requeue(self, name: str, ready: int) -> None:
-        """Wait until the queue `name` has `ready` batches again, after we have closed a channel.
+    async def _read(
+        self,
+        queue: Queue,
+        is_first: Callable[[int, QueueEntry], bool],
+        batches: int,
+        *,
+        offset: int | None = None,
+    ) -> Excerpt:
+        """Scan a queue, and cache and return an excerpt with `batches` or more, if there are any.
 
-        RabbitMQ needs a moment to requeue a closed channel's batches. Without this wait, a purge
-        right afterwards would miss them.
-
-        The wait is short, because a consumer may take the batches at once, and the count is then
-        never reached.
+        The excerpt begins where `is_first` accepts a batch's offset and entry. A listing knows that
+        `offset` beforehand. A search gives None, and its excerpt includes the sealed batches.
         """
-        async with self._channel() as channel:
-            for _ in range(_POLLS):
-                if ((await channel.queue_declare(name, passive=True)).message_count or 0) >= ready:
-                    return
-                await asyncio.sleep(_POLL_INTERVAL)
+        name, began = queue.spec.name, time.monotonic()
+        async with self._locks.holding(name), self._scan(queue) as scan:
+            excerpt, at = Excerpt(scan.waiting), 0
+            while not scan.ended:
+                if len(excerpt.rows) < batches:
+                    _check_limits(name, scan, began)
+                    wanted = at + 1 if offset is None else offset + batches - at
+                else:
+                    # The scan has to take the previous scan's batches anyway, to keep their order.
+                    wanted = max(_READ_AHEAD * excerpt.start, self._scanned.get(queue, 0)) - at
+                    is_first_page = offset == 0
+                    if wanted <= 0 or is_first_page or excerpt.is_full or _is_long(scan, began, 2):
+                        break
+                for message, entry in _entries(await scan.take(wanted), queue):
+                    if not (excerpt.rows or is_first(at, entry)):
+                        excerpt.start = at + 1
+                    elif len(excerpt.rows) < batches or not excerpt.is_full:
+                        _add(excerpt, message, entry, with_sealed=offset is None)
+                    at += 1
+            excerpt.has_end = scan.ended and excerpt.start + len(excerpt.rows) == at
+        self._excerpts.keep(name, excerpt)
+        return excerpt
+
+    async def first(self, queue: Queue, batches: int) -> list[QueueEntry]:
+        """Return the entries of the oldest batches that wait in RabbitMQ."""
+        found: list[QueueEntry] = []
+        async with self._locks.holding(queue.spec.name), self._scan(queue) as scan:
+            while scan.taken < batches and not scan.ended:
+                window = await scan.take(batches - scan.taken)
+                found += [entry for _, entry in _entries(window, queue)]
+        return found
+
+    # --- removing, within `changing` ----------------------------------------------------------
 
     async def purge(
         self,
@@ -167,113 +235,15 @@ class QueueBrowser:
                 removed += len(some)
         return removed
 
-    async def redrive(
-        self,
-        queue: Queue,
-        most: int | None,
-        *,
-        waiting: int,
-        at_least: int,
-        check: RedriveCheck | None = None,
-    ) -> int:
-        """Move up to `most` dead letters back to their queues; return how many moved.
-
-        `waiting` is RabbitMQ's count of the queue's batches. The redrive stops after that many, so
-        that a message that becomes a dead letter again is not moved twice. That count may miss
-        batches that RabbitMQ is still requeuing. So `at_least` gives the number of batches that are
-        certain to be in the queue, and the redrive waits briefly for them.
-        """
-        moved = seen = kept = polls = 0
-        problem: Refused | None = None
-        async with self._channel() as channel:
-            while seen < max(waiting, at_least) and (most is None or moved < most):
-                message = await channel.basic_get(queue.spec.name)
-                if message.delivery_tag is None:
-                    polls += 1
-                    if seen >= at_least or polls > _POLLS:
-                        break
-                    await asyncio.sleep(_POLL_INTERVAL)
-                    continue
-                seen += 1
-                try:
-                    moved += await self._redrive_one(queue, message, most and most - moved, check)
-                except (AccessRefused, NotFound, QueueFull, Unroutable) as error:
-                    problem = error
-                    kept += 1
-                else:
-                    await channel.basic_ack(message.delivery_tag)
-        if kept:
-            await self._wait_for_requeue(queue.spec.name, kept)
-        if problem is not None and not moved:
-            raise problem
-        if not moved and not queue.is_dead:
-            raise BadRequest(
-                f"queue {queue.spec.name!r} holds no dead letters; "
-                f"its own are in {DEAD_PREFIX + queue.spec.name!r}"
-            )
-        return moved
-
-    async def _redrive_one(
-        self, queue: Queue, message: DeliveredMessage, most: int | None, check: RedriveCheck | None
-    ) -> int:
-        """Publish a batch's dead letters to their original queue, and return how many.
-
-        If the batch has more than `most` dead letters, the rest are republished to `queue`.
-        """
-        state = messages.read(message.header.properties)
-        if state is None or state.dead is None:
-            raise NotFound(f"queue {queue.spec.name!r} holds a message that is no dead letter")
-        live = bitmap.decode(state.live, state.messages)
-        bits = live if most is None else bitmap.lowest(live, most)
-        await self._publish_to_origin(queue, message.body, state, bits, check)
-        await self._republish_rest(queue, message.body, state, bits)
-        return bits.bit_count()
-
-    async def _publish_to_origin(
-        self,
-        queue: Queue,
-        sealed: bytes,
-        state: BatchState,
-        bits: Bitmap,
-        check: RedriveCheck | None,
-    ) -> None:
-        """Publish the dead letters `bits` of a batch to their original queue."""
-        target = state.dead.queue if state.dead else ""
-        if target not in self._queues:
-            raise NotFound(
-                f"there is no queue {target!r} to bring dead letters back to; "
-                "declare it again, then redrive"
-            )
-        if check is not None:
-            check(self._queues[target].spec)
-        fresh = msgspec.structs.replace(
-            state,
-            live=bitmap.encode(bits, state.messages),
-            placed_ms=self._clock(),
-            tries={},
-            losses={},
-            dead=None,
-        )
-        await self._publish(sealed, fresh, target)
-        await self._on_redrive(state, queue.spec.name, target, fresh.placed_ms)
-
-    async def _republish_rest(
-        self, queue: Queue, sealed: bytes, state: BatchState, bits: Bitmap
-    ) -> None:
-        """Republish a batch to `queue` without the messages `bits`, if any others are left."""
-        if rest := bitmap.decode(state.live, state.messages) & ~bits:
-            left = bitmap.encode(rest, state.messages)
-            await self._publish(sealed, msgspec.structs.replace(state, live=left), queue.spec.name)
-
-    async def read_dead(self, queue: Queue, broker_id: int) -> tuple[Peeked, bytes]:
-        """Return the batch that contains the dead letter `broker_id`."""
-        async with self._dead_letter(queue, broker_id, remove=False) as (message, state, _):
-            return peeked(_entry(message, state, queue), message.body), message.body
+    async def redrive(self, queue: Queue, most: int | None, check: RedriveCheck | None) -> int:
+        """Move up to `most` dead letters back to their queues; return how many moved."""
+        async with self._scan(queue) as scan:
+            return await self._redriver.redrive(queue, scan, most, check)
 
     async def redrive_dead(self, queue: Queue, broker_id: int, check: RedriveCheck | None) -> None:
         """Move one dead letter back to its original queue."""
-        async with self._dead_letter(queue, broker_id, remove=True) as (message, state, bit):
-            await self._publish_to_origin(queue, message.body, state, bit, check)
+        async with self._removing(queue, broker_id) as (message, state, bit):
+            await self._redriver.publish_to_origin(queue, message.body, state, bit, check)
 
     async def drop_dead(
         self,
@@ -282,52 +252,60 @@ class QueueBrowser:
         on_removal: Callable[[list[BatchState], str], Awaitable[None]],
     ) -> None:
         """Delete one dead letter, after awaiting `on_removal`."""
-        async with self._dead_letter(queue, broker_id, remove=True) as (_, state, _):
+        async with self._removing(queue, broker_id) as (_, state, _):
             await on_removal([state], queue.spec.name)
 
     @asynccontextmanager
-    async def _dead_letter(
-        self, queue: Queue, broker_id: int, *, remove: bool
+    async def _removing(
+        self, queue: Queue, broker_id: int
     ) -> AsyncIterator[tuple[DeliveredMessage, BatchState, Bitmap]]:
-        """Find a dead letter, and keep its batch fetched but unacked during the block.
-
-        With `remove`, the dead letter is removed after the block.
-        """
-        name, ready = queue.spec.name, 0
-        deadline = time.monotonic() + _SEARCH_TIMEOUT
-        try:
-            async with self._channel() as channel:
-                while (message := await channel.basic_get(name)).delivery_tag is not None:
-                    ready = ready or 1 + (message.message_count or 0)
+        """Find a dead letter and yield it. Remove it afterwards, unless the block raises."""
+        name, began = queue.spec.name, time.monotonic()
+        async with self._scan(queue) as scan:
+            while not scan.ended:
+                _check_limits(name, scan, began)
+                for message in await scan.take(scan.taken + 1):
                     state = messages.read(message.header.properties)
                     if state and (bit := dead_letter_bit(_entry(message, state, queue), broker_id)):
                         yield message, state, bit
-                        if remove:
-                            await self._republish_rest(queue, message.body, state, bit)
-                            await channel.basic_ack(message.delivery_tag)
-                            ready -= bit == bitmap.decode(state.live, state.messages)
+                        await self._redriver.republish_rest(queue, message.body, state, bit)
+                        await scan.remove([message])
                         return
-                    # Stop once we have seen as many batches as the queue had at the start. Any
-                    # further batches arrived after the search began.
-                    if message.delivery_tag >= ready:
-                        break
-                    if time.monotonic() > deadline:
-                        raise ResourceLimit(
-                            f"that broker id is not in the first {message.delivery_tag} of the "
-                            f"{ready} batches in {name!r}, and a cluster searches for only "
-                            f"{_SEARCH_TIMEOUT:g} s: check the id, or redrive older ones first"
-                        )
-                raise no_dead_letter(name, broker_id)
-        finally:
-            if ready:
-                await self._wait_for_requeue(name, ready)
+        raise no_dead_letter(name, broker_id)
 
-    async def _publish(self, sealed: bytes, state: BatchState, key: str) -> None:
-        self._moved += 1
-        properties = messages.properties(
-            state, f"{state.id}.redrive.{self._moved}", expires_in_ms=None, copies=[]
+
+def _is_long(scan: QueueScan, began: float, divisor: int = 1) -> bool:
+    """Return whether a scan has used up its windows, or its time divided by `divisor`."""
+    is_late = time.monotonic() - began > _SEARCH_TIMEOUT / divisor
+    return is_late or scan.windows >= MAX_WINDOWS // 2
+
+
+def _check_limits(name: str, scan: QueueScan, began: float) -> None:
+    if scan.taken and _is_long(scan, began):
+        raise ResourceLimit(
+            f"a cluster searches a queue for {_SEARCH_TIMEOUT:g} s at most, and has read only the "
+            f"first {scan.taken} of the {scan.waiting} batches in {name!r}: redrive or receive "
+            "older ones first"
         )
-        await self._publisher.publish(sealed, properties, exchange="", key=key)
+
+
+def _add(
+    excerpt: Excerpt, message: DeliveredMessage, entry: QueueEntry, *, with_sealed: bool
+) -> None:
+    try:
+        row = peeked(entry, message.body)
+    except BatchError:  # a damaged batch must not hide the batches around it
+        row = peeked(entry, None)
+    state_size = len(str((message.header.properties.headers or {})[messages.HEADER]))
+    excerpt.add(row, state_size, message.body if with_sealed else None)
+
+
+def _entries(
+    window: list[DeliveredMessage], queue: Queue
+) -> list[tuple[DeliveredMessage, QueueEntry]]:
+    """Pair each batch with its entry, and leave out other programs' messages."""
+    states = ((message, messages.read(message.header.properties)) for message in window)
+    return [(message, _entry(message, state, queue)) for message, state in states if state]
 
 
 def _entry(message: DeliveredMessage, state: BatchState, queue: Queue) -> QueueEntry:

@@ -50,9 +50,11 @@ from ciphermq.cluster.engine.pool import ConnectionPool
 from ciphermq.cluster.engine.publisher import ConfirmedPublisher
 from ciphermq.cluster.engine.reader import QueueReaders
 from ciphermq.cluster.engine.reader_manager import OWN_READERS, ReaderManager
+from ciphermq.cluster.engine.redrive import Redriver
 from ciphermq.cluster.engine.repair import TopologyRepair
 from ciphermq.cluster.engine.roll_call import RollCall
 from ciphermq.cluster.engine.set_aside import SetAsideQueue
+from ciphermq.cluster.engine.sharing import BacklogSharing
 from ciphermq.cluster.engine.silent_nodes import SilentNodes
 from ciphermq.cluster.engine.takeover import ConsumerTakeover
 from ciphermq.cluster.engine.tasks import EngineTasks
@@ -129,6 +131,7 @@ class RabbitEngine:
         self._options = options
         self._shared = topology
         self.shared_payloads = topology.payloads
+        self.shared_losses = topology.losses
         self._store = DeliveredBatches(self.clock.time_of_day)
         bounds = limits or BrokerLimits()
         self._max_queues = bounds.max_queues
@@ -186,6 +189,7 @@ class RabbitEngine:
         self._tasks.start(restarting(self._manager.requeue_stale))
         self._tasks.start(restarting(self._manager.relieve_crowded))
         self._tasks.start(restarting(self._held_ages.share, self._notices.send))
+        self._tasks.start(restarting(self._sharing.watch))
         self._tasks.start(restarting(self._pausing.watch))
         self._tasks.start(restarting(self._silent.watch))
         self._tasks.start(restarting(self._health.watch_connections))
@@ -282,10 +286,12 @@ class RabbitEngine:
         )
         self._declarations.on_count = self.backlog.counted
         self._declarations.on_missing = self._repair.note_missing
+        self._delayed = DelayedBatches(self._publisher, self._repair, self.clock)
         self.incoming = IncomingQueues(
             self._topology,
             self._declarations,
             self._publisher,
+            self._delayed,
             self._broker.state.dedup,
             self.clock,
         )
@@ -294,7 +300,6 @@ class RabbitEngine:
         loop = asyncio.get_running_loop()
         self._dispatch = Dispatch(self._broker, self._store, self._store, loop, self.clock)
         self._silent = SilentNodes(self._readers, self._pool)
-        self._delayed = DelayedBatches(self._publisher, self._repair, self.clock)
         self._payloads = PayloadDelivery(
             self._shared.payloads,
             self._broker,
@@ -401,12 +406,15 @@ class RabbitEngine:
             self.clock,
             self._tasks,
         )
-        self._browser = QueueBrowser(
-            self._reading,
+        redriver = Redriver(
             self._publisher,
             self._broker.state.queues,
             self.clock.time_of_day,
+            self._tasks,
             on_redrive=self._payloads.redriven,
+        )
+        self._browser = QueueBrowser(
+            self._reading, self._declarations, redriver, self._notices.send
         )
         self._roll_call = RollCall(
             self._notices, self._declarations, self._tasks, self._manager.consumers_here
@@ -429,6 +437,9 @@ class RabbitEngine:
             roll_call=self._roll_call,
             time_of_day=self.clock.time_of_day,
             tasks=self._tasks,
+        )
+        self._sharing = BacklogSharing(
+            self._readers, self._manager, self._returns, self._roll_call, self._clock, self._tasks
         )
         self._held_ages = HeldAges(self._roll_call.server, self._readers, self.clock.time_of_day)
         self._survey = SealingSurvey(
@@ -462,6 +473,7 @@ class RabbitEngine:
         if not self._tasks.running:
             return
         self.backlog.on_notice(notice)
+        self._browser.on_notice(notice)
         self._fence.on_notice(notice)
         self._roll_call.on_notice(notice)
         self._takeover.on_notice(notice)
@@ -514,6 +526,7 @@ class RabbitEngine:
     def _on_delete(self, name: str) -> None:
         """End the consumers of a deleted queue, and forget the batches that were read from it."""
         self._manager.end(name, f"queue {name!r} was deleted")
+        self._browser.forget(name)
         self.backlog.emptied(name)
         for entry in self._broker.state.queues[name].entries():
             # The deleted queue's entries in memory are dead letters from other queues, which were

@@ -26,6 +26,11 @@ from ciphermq.errors import Unavailable
 _TIMEOUT: Final = 20.0
 """Seconds that a queue has to report its counts. This is long enough for it to elect a leader."""
 _POLL_INTERVAL: Final = 0.05
+_SLOW_ANSWER: Final = 0.25
+_SLOW_RETRIES: Final = 3
+"""How often a probe asks a slow leader again before it becomes a consumer. A message that the probe
+has received returns behind all messages that were requeued earlier, which can change the order.
+"""
 _PREFETCH: Final = 2000
 """The prefetch of the probe's consumer, in batches. The probe consumes from an empty queue for only
 a few milliseconds. The prefetch is large enough for all batches that can arrive in that time.
@@ -63,14 +68,19 @@ class QueueProbe:
 
         Raises `Unavailable` if the queue doesn't answer, and passes on aiormq's errors.
         """
+        loop, retries = asyncio.get_running_loop(), _SLOW_RETRIES
         try:
             async with asyncio.timeout(_TIMEOUT):
                 while True:
+                    asked_at = loop.time()
                     found = await self._channel.queue_declare(self._name, passive=True)
                     ready, consumers = found.message_count or 0, found.consumer_count or 0
                     own = int(self._consumer is not None or bool(self.received))
                     if consumers or (ready and not own):
                         return ExactCounts(ready + len(self.received), consumers - own)
+                    if retries and loop.time() - asked_at >= _SLOW_ANSWER:
+                        retries -= 1
+                        continue
                     await (asyncio.sleep(_POLL_INTERVAL) if own else self._join())
         except TimeoutError:
             raise Unavailable(

@@ -28,6 +28,7 @@ from ciphermq.cluster.engine.acked import AckedBatches
 from ciphermq.cluster.engine.connections import FAILURES, ClusterConnection, close_channel
 from ciphermq.cluster.engine.messages import BatchState
 from ciphermq.cluster.engine.order import ArrivalOrder
+from ciphermq.cluster.engine.scan import QueueScan
 from ciphermq.errors import NotFound, Refused, Unavailable
 from ciphermq.server.broker.queues import Queue, QueueEntry
 
@@ -47,8 +48,8 @@ _REQUEUE_GROUP: Final = 16
 requeued together."""
 _MAX_REFETCHED: Final = 2 * _MAX_PREFETCH
 """The most requeued messages that `take_requeued` fetches back from RabbitMQ. This is twice a
-reader's usual maximum prefetch, so any further messages were probably requeued by other consumers,
-and not by this reader.
+reader's usual maximum prefetch. An operator's listing can leave more, which `requeue` then passes
+with a scan.
 """
 _IDLE_TIMEOUT: Final = 20.0
 """Seconds without a delivery after which a reader checks whether its RabbitMQ node still delivers.
@@ -181,6 +182,10 @@ class QueueReader:
         the queue may be damaged. We assume such damage if the node first fails to deliver waiting
         messages, and then sends a message that is flagged as redelivered.
         """
+        self._has_more_requeued = False
+        """Whether `take_requeued` has left requeued messages in RabbitMQ."""
+        self.counts_messages = False
+        """Whether the prefetch grows only while this reader lacks messages. See `sharing`."""
         self.closed = False
         self.order: ArrivalOrder[tuple[DeliveredMessage, BatchState]] | None = None
         """The object that holds back a batch until its sender's previous batch has arrived. It is
@@ -214,6 +219,26 @@ class QueueReader:
     def consumers(self) -> int:
         """How many consumers this reader has in RabbitMQ."""
         return len(self._consumers)
+
+    @property
+    def credit(self) -> int:
+        """How many messages the client's consumers want to have at a time."""
+        consumers = self.queue.consumers
+        granted = self.queue.unacked + sum(each.credit for each in consumers)
+        return max(granted, sum(each.most_credit for each in consumers))
+
+    @property
+    def deliverable(self) -> int:
+        """How many of this reader's messages are unacked or could be delivered now."""
+        return self.queue.messages - self.queue.parked_messages
+
+    @property
+    def has_free_prefetch(self) -> bool:
+        """Whether RabbitMQ may deliver another batch to this reader."""
+        return self._used_prefetch() < self._prefetch
+
+    def _used_prefetch(self) -> int:
+        return sum(each.consumer_tag in self._consumers for each in self._unsettled.values())
 
     def _start(self, work: Awaitable[Any]) -> None:
         task = asyncio.ensure_future(work)
@@ -377,6 +402,7 @@ class QueueReader:
         """Return how many batches to prefetch from RabbitMQ for the client's consumers.
 
         The consumers' credit is counted in messages, and this assumes one message in each batch.
+        With `counts_messages`, the batches' real numbers of messages limit the result.
         """
         if self._stopped or self.queue.spec.paused:
             return 0
@@ -398,7 +424,12 @@ class QueueReader:
             # batches.
             credit += 1 << (waiting - 1).bit_length()
         wanted = min(max(credit, self._min_prefetch), self._batches_that_fit(), most)
-        return wanted and wanted + self.parked + min(self.unreadable, _MAX_UNREADABLE)
+        wanted = wanted and wanted + self.parked + min(self.unreadable, _MAX_UNREADABLE)
+        if self.counts_messages and not consumers.only_foreign:
+            # Aim for twice the credit, so that the next messages are here when the client acks.
+            lacks_messages = self.deliverable < 2 * self.credit
+            return min(wanted, max(1, self._used_prefetch() + lacks_messages))
+        return wanted
 
     def _batches_that_fit(self) -> int:
         return max(_MAX_PREFETCH_BYTES // self._largest, _MIN_PREFETCH)
@@ -406,6 +437,10 @@ class QueueReader:
     def is_crowded(self) -> bool:
         """Return whether batches that await a retry take up half of the maximum prefetch."""
         return 2 * len(self.queue.parked) >= min(self._batches_that_fit(), _MAX_PREFETCH)
+
+    def is_full(self) -> bool:
+        """Return whether the reader has its maximum prefetch, so more batches may be waiting."""
+        return self.queue.batches >= min(self._batches_that_fit(), _MAX_PREFETCH)
 
     def _prefetch_suffices(self, wanted: int) -> bool:
         """Return whether RabbitMQ's prefetch needs no change, given that `wanted` is needed.
@@ -443,6 +478,8 @@ class QueueReader:
         started = await channel.basic_consume(self.name, self._deliver, arguments=dict(_NO_TIMEOUT))
         self._consumers.append(str(started.consumer_tag))
         self._prefetch += more
+        if self.counts_messages:
+            self.adjust()  # the new consumer's batches may have arrived before its confirmation
 
     async def stop(self) -> None:
         """Cancel RabbitMQ's consumers until `resume`."""
@@ -535,6 +572,7 @@ class QueueReader:
                     message = await channel.basic_get(self.name)
                     if message.delivery_tag is not None:
                         self._take(message)
+                self._has_more_requeued = bool(message.redelivered)
                 if not message.redelivered:
                     break
                 size += len(message.body)
@@ -653,10 +691,18 @@ class QueueReader:
         if channel is None:
             return
         left = tags
+        scan = None
         try:
+            if tags and self._has_more_requeued:
+                # Our batches would land behind the other requeued messages. So take those out of
+                # the queue, and requeue them after ours.
+                self._has_more_requeued = False
+                scan = QueueScan(self.connection, channel, self.name, await self._waiting(channel))
+                with suppress(Unavailable):
+                    await scan.take_requeued()
             while left:
                 some, left = left[:_REQUEUE_GROUP], left[_REQUEUE_GROUP:]
-                before = await self._waiting(channel) if left else 0
+                before = await self._waiting(channel) if left or scan else 0
                 if channel is not self._channel:
                     return
                 for tag in some:
@@ -666,7 +712,7 @@ class QueueReader:
                         await channel.basic_nack(tag, requeue=True, wait=False)
                 polls = 0
                 while (
-                    left
+                    (left or scan)
                     and polls < _REQUEUE_POLLS
                     and await self._waiting(channel) < before + len(some)
                 ):
@@ -674,6 +720,9 @@ class QueueReader:
                     await asyncio.sleep(_REQUEUE_POLL_INTERVAL)
         except FAILURES:
             await self._failed(channel)
+        finally:
+            if scan is not None:
+                await scan.close()
         await self.flush()
         if channel is self._channel:
             for tag in tags:

@@ -5,8 +5,11 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Final
 
+import msgspec
+
 from ciphermq.cluster.engine import messages
 from ciphermq.cluster.engine.declarations import Declarations
+from ciphermq.cluster.engine.delays import DelayedBatches, next_queue
 from ciphermq.cluster.engine.publisher import ConfirmedPublisher
 from ciphermq.cluster.engine.topology import ClusterTopology
 from ciphermq.errors import Refused
@@ -33,6 +36,7 @@ class IncomingQueues:
         topology: ClusterTopology,
         declarations: Declarations,
         publisher: ConfirmedPublisher,
+        delayed: DelayedBatches,
         published: Dedup,
         clock: BrokerClock,
     ) -> None:
@@ -40,6 +44,7 @@ class IncomingQueues:
         self._topology = topology
         self._declarations = declarations
         self._publisher = publisher
+        self._delayed = delayed
         self._published = published
         self._clock = clock
         self._count = 0
@@ -101,11 +106,16 @@ class IncomingQueues:
     async def put(self, entry: QueueEntry, sealed: Sealed) -> None:
         """Publish a batch from the journal to the RabbitMQ queue of the same name.
 
-        The batch keeps its delivery history and its remaining time to live. Raises the errors of
-        `ConfirmedPublisher.publish`.
+        The batch keeps its delivery history, its due time and its remaining time to live. Raises
+        the errors of `ConfirmedPublisher.publish`.
         """
         self._count += 1
         state, ends_ms, queue = messages.state_of(entry), entry.expires_ms, entry.queue.spec.name
+        if (left_ms := entry.due_ms - self._clock.time_of_day()) > 0:
+            state = msgspec.structs.replace(state, due_ms=entry.due_ms, backs_off=entry.backs_off)
+            if next_queue(left_ms) is not None:
+                await self._delayed.send(sealed, state, [queue])
+                return
         await self._publisher.publish(
             sealed,
             messages.properties(
