@@ -176,14 +176,14 @@ groups:
           or (ciphermq_queues_recreated_total > 0 and ciphermq_uptime_seconds < 3600)
         labels: {severity: critical}
         annotations:
-          runbook: docs/reference/cluster.md#when-something-is-wrong
+          runbook: docs/extensions/cluster-behaviour.md#when-something-is-wrong
           summary: "A queue was gone from RabbitMQ, and its messages are lost"
           action: "The log of {{ $labels.instance }} names it. Find who deleted it, or a policy with `expires`."
       - alert: CipherMQSilentReplica
         expr: increase(ciphermq_silent_replicas_total[1h]) > 0
         labels: {severity: warning}
         annotations:
-          runbook: docs/reference/cluster.md#after-a-full-disk
+          runbook: docs/extensions/cluster-behaviour.md#after-a-full-disk
           summary: "A RabbitMQ node did not deliver a queue to {{ $labels.instance }}"
           action: "The server's log names the node. Free space on its disk, and restart it."
       - alert: CipherMQDatabaseUnavailable
@@ -191,7 +191,7 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations:
-          runbook: docs/reference/cluster.md#when-postgresql-is-down
+          runbook: docs/extensions/cluster-behaviour.md#when-postgresql-is-down
           summary: "PostgreSQL is unreachable or read-only for {{ $labels.instance }}"
           action: "New keys, declarations and large payloads wait. Start it, or promote a standby."
 

@@ -29,7 +29,7 @@ def _run(directory: Path, *, seconds: int, keep: Path | None, console: Console) 
         ReportRow("lost", f"{result.lost:,}", decisive=True),
         ReportRow("longest time without a message", f"{result.longest_pause_seconds} s"),
     )
-    footer = "docs/guides/cluster.md says how to set up such a cluster"
+    footer = "docs/extensions/cluster.md says how to set up such a cluster"
     if keep is not None:
         footer += f"; the logs of this one are in {keep}"
     return DemoReport(result.perfect, result.as_dict(), rows, footer)
