@@ -183,10 +183,10 @@ def test_the_pause_holds_across_copies_and_restarts(
 ):
     shop = Service("shop", database=file, receipts=Receipts(resend_after=0.05, max_attempts=None))
     calls, early = [], []
-    chosen_delay = attempt_counts._chosen_delay
+    capped = attempt_counts._capped
 
     def noting(*args):
-        early.append(delay := chosen_delay(*args))
+        early.append(delay := capped(*args))
         return delay
 
     def wait_for_an_early_delivery():
@@ -194,7 +194,7 @@ def test_the_pause_holds_across_copies_and_restarts(
         until(lambda: len(early) > before)
         assert calls == [1]
 
-    monkeypatch.setattr(attempt_counts, "_chosen_delay", noting)
+    monkeypatch.setattr(attempt_counts, "_capped", noting)
     first = failing_service(calls, lambda order: True, **options)
     broker.run(shop, database=file.with_name("shop.db"))
     broker.run(first, database=where)

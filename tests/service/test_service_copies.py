@@ -75,7 +75,7 @@ def test_any_one_dead_letter_can_be_redriven(key, kept, where, file, broker):
     broker.wait_until_idle(allow_errors=True)
     dead = admin.queue_info("dead.billing")["messages_ready"]
     assert (len(calls), shop.state(message_id).status) == (3, "rejected")
-    assert dead >= copies
+    assert dead >= (copies if key else 1)  # without a key, a newer copy replaces the older ones
 
     with broker.connect_sync("billing").receiver("dead.billing") as receiver:
         letters = [receiver.next() for _ in range(dead)]

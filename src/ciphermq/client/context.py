@@ -89,6 +89,8 @@ class ClientContext:
         """The hook that is called when messages are acked or rejected, to send the receipts that
         their senders have asked for. The client sets it to `ReceiptSender.note`.
         """
+        self.on_paused: Callable[..., None] = lambda *_, **__: None
+        """The hook that sends a pause notice. The client sets it to `ReceiptSender.note_pause`."""
         self.ack_gate: Callable[..., AckGate | None] = lambda _: None
         """The hook that says whether the acks of a received batch must wait until the broker has
         confirmed a receipt for it. The client sets it to `ReceiptSender.ack_gate`.

@@ -10,23 +10,27 @@ without a handler call. Such a copy is never just deleted, because the first dea
 been purged, or lost in a restore. Each dead letter also gets a row of its own. If an operator moves
 a dead letter back to its queue (a redrive), that row tells the service to handle it again.
 
-If the handler has a `backoff` function, the message's row also stores when the next attempt is due.
-Asking the broker to delay the message is not enough: that delay ends when the broker restarts, and
-it doesn't apply to copies that the sender resends.
+The message's row also stores when the next attempt is due. Asking the broker to delay the message
+is not enough: that delay ends when the broker restarts, and it doesn't apply to copies that the
+sender resends. Of the copies of a failing message, only the newest is kept: see `_is_surplus`.
 """
 
 from __future__ import annotations
 
+import json
 import threading
-from typing import Final, NamedTuple
+from typing import Final
 
 from ciphermq._common import clock, limits
 from ciphermq._common.clock import now_ms
+from ciphermq.client.database import attempt_rows
+from ciphermq.client.database.attempt_rows import DUE, KEYED, PENDING, REDRIVEN, AttemptRow
 from ciphermq.client.database.operations import Operation, Sql
 from ciphermq.client.receiving import settlements
 from ciphermq.client.receiving.messages import Message
 from ciphermq.client.receiving.settlements import Disposition, Settlement
 from ciphermq.protocol.retry_policy import Reject, RetryPolicy, backoff
+from ciphermq.service import failure_policy
 from ciphermq.service.backoff import HandlerBackoff
 
 SERVICE_HISTORY: Final = 30 * limits.DAY  # limit
@@ -49,31 +53,7 @@ SCHEMA: Final = (
 )
 """The table's migrations, which are the same in SQLite and in PostgreSQL."""
 
-_EXISTS: Final = "SELECT 1 FROM ciphermq_service_attempts WHERE message = $1::text"
-_DELETE: Final = "DELETE FROM ciphermq_service_attempts WHERE message = $1::text"
-
 FURTHER_COPY: Final = settlements.reject("rejected-before", "another copy of it was rejected")
-
-
-class _Row(NamedTuple):
-    failures: int = 0
-    """How many calls have raised an error."""
-    unfinished: int = 0
-    """How many calls in a row have timed out, have ended with their process, or are still
-    running.
-    """
-    rejected: int = 0
-    last_copy: str = ""
-    """The batch id of the copy of this message that the handler last got, or that was rejected
-    first.
-
-    A sender may resend a message. Each copy arrives in its own batch, so the batch id tells the
-    copies apart.
-    """
-    at_ms: int = 0
-    """When the last call began or ended. If the handler has a `backoff` and has failed, this is
-    instead the time at which the next attempt is due.
-    """
 
 
 class CrashIsolation:
@@ -116,13 +96,20 @@ class MessageHistory:
         message: Message,
         max_tries: int | None = None,
         backoff: HandlerBackoff | None = None,
+        *,
+        has_key: bool = False,
+        may_discard: bool = False,
     ) -> None:
         """Create the history. `max_tries` is the queue's current limit on attempts, if known.
-        `backoff` chooses the pauses between attempts, if the handler has such a function.
+        `backoff` chooses the pauses between attempts, if the handler has such a function. `has_key`
+        says whether it has a `key`, and `may_discard` whether a newer copy may replace this one.
         """
         origin = message.origin
         self._message = message
-        self._key = f"{queue} {message.sender} {message.id} {origin.digest[:8].hex()}"
+        self._key = attempt_rows.key_of(queue, message.sender, message.id, origin.digest)
+        self._has_key = has_key
+        self._may_discard = may_discard
+        self._is_redriven = False
         self._copy = (origin.carrier or origin).batch_id.hex()
         self._dead_letter_key = f"{self._key} {self._copy}"
         self._policy = RetryPolicy(queue, max_tries or origin.max_tries)
@@ -134,20 +121,19 @@ class MessageHistory:
         """Return whether any attempt has been recorded for the message. This operation writes
         nothing.
         """
-        return bool((yield Sql(_EXISTS, self._key)))
+        return (yield from attempt_rows.read(self._key)) is not None
 
     def begin(self, timeout: float, isolation: CrashIsolation) -> Operation[Settlement | None]:
         """Record that a call begins and return None, or return the settlement to apply instead of
         calling the handler.
         """
-        if (row := (yield from self._lock())) is None:
-            return (yield from self._dead_letter(FURTHER_COPY))
+        row = yield from self._lock()
+        if row.rejected:
+            return (yield from self._settle_ended(row))
+        if self._is_surplus(row):
+            return settlements.DISCARD
         verdict = self._policy.after(row.unfinished, timed_out=True)
-        is_exhausted = isinstance(verdict, Reject)
-        if self._backoff is None or is_exhausted:
-            delay = self._default_delay(row, timeout, is_exhausted=is_exhausted)
-        else:
-            delay = _chosen_delay(row, timeout, self._backoff)
+        delay = yield from self._pause(row, timeout, is_exhausted=isinstance(verdict, Reject))
         if delay:
             return settlements.release(delay)
         if isinstance(verdict, Reject):
@@ -158,16 +144,47 @@ class MessageHistory:
         yield from self._store(row._replace(unfinished=row.unfinished + 1))
         return None
 
-    def _default_delay(self, row: _Row, timeout: float, *, is_exhausted: bool) -> float:
-        """Return the seconds by which this delivery must be postponed to keep the default pause
-        between attempts, or 0 if the handler may be called now.
+    def _is_surplus(self, row: AttemptRow) -> bool:
+        """Return whether a newer copy has taken this copy's place.
+
+        The newest copy is never discarded, so an honest broker always has one, even if it has lost
+        the earlier ones. If a broker drops that copy, the sender still lacks its receipt, and
+        resends the message. That is no longer so once the message has been rejected.
         """
-        is_other = row.last_copy not in ("", self._copy)
-        # A sender may resend a message, so several copies of it can arrive. If the last attempt
-        # failed with this very copy, we requeued it with the pause as its delay. So the broker has
-        # already made it wait, and we add no further wait.
-        if not (is_other or row.unfinished):
+        return self._may_discard and not self._is_redriven and self._copy < row.copy
+
+    def _pause(self, row: AttemptRow, timeout: float, *, is_exhausted: bool) -> Operation[float]:
+        """Return the seconds until the next attempt is due, or 0 if it may begin now."""
+        if row.is_waiting:
+            # A broker of 2.0.0a1 reports no `max_tries`. It ignores the delay of a release, and
+            # would soon make the message a dead letter.
+            if self._message.origin.max_tries is None and row.copy == self._copy:
+                return 0
+            delay = _capped((row.at_ms - now_ms()) / 1000)
+            if delay and self._copy > row.copy:
+                yield from self._store(row, due_ms=row.at_ms)
+            return delay
+        if not row.unfinished:
             return 0
+        if self._backoff is None or is_exhausted:
+            return self._default_delay(row, timeout, is_exhausted=is_exhausted)
+        # An unfinished call, such as one that timed out or whose process died, has stored only its
+        # start. So we compute the pause here, and count it from that start.
+        elapsed = (now_ms() - row.at_ms) / 1000
+        delay = _capped(self._backoff.pause_after(row.failures + row.unfinished) - elapsed)
+        if elapsed < timeout:
+            # The call may still be running in another replica. Should it succeed there, this
+            # delivery is a duplicate that we want to ack soon, and not after a pause of hours.
+            return min(delay, limits.NACK_BACKOFF_MAX)
+        if delay:
+            yield from self._store(row, due_ms=_after(delay))
+        return delay
+
+    def _default_delay(self, row: AttemptRow, timeout: float, *, is_exhausted: bool) -> float:
+        """Return the seconds by which this delivery must be postponed to keep the default pause
+        after an unfinished call, or 0 if the handler may be called now.
+        """
+        is_other = row.copy != self._copy
         pause = backoff(row.failures + row.unfinished)
         # A message with no attempts left is rejected after this wait. But if its last attempt was
         # made with another copy (`is_other`), that handler call may still be running, and may yet
@@ -178,69 +195,71 @@ class MessageHistory:
         # than `longest`, the stored time lies in the future, so a clock is wrong and we don't wait.
         return min(left, pause) if 0 < left <= longest else 0
 
-    def end(self, requested: Settlement) -> Operation[Settlement]:
-        """Record a call that has ended without a commit, and return how to settle the message."""
-        if (row := (yield from self._lock())) is None:
-            # The sender has resent this message, and another copy of it has been rejected. So this
-            # copy should become a dead letter too. But if `requested` is a release (a requeue), the
-            # cause may be an outage, and an outage must never cause a dead letter. So we allow the
-            # release, and reject the copy at its next delivery.
-            is_released = requested.action is Disposition.RELEASE
-            return requested if is_released else (yield from self._dead_letter(FURTHER_COPY))
+    def end(self, requested: Settlement, *, is_late: bool = False) -> Operation[Settlement]:
+        """Record a call that has ended without a commit, and return how to settle the message.
+
+        If the call `is_late`, its timeout has already requeued the message. A rejection is then
+        stored for the next delivery to apply.
+        """
+        row = yield from self._lock()
+        if row.rejected:
+            # Another copy of this message has been rejected, so this copy should become a dead
+            # letter too. But the cause of a release may be an outage, which must never cause a dead
+            # letter. So we allow the release, and reject the copy at its next delivery.
+            if is_late or requested.action is Disposition.RELEASE:
+                return requested
+            return (yield from self._settle_ended(row))
         self.earlier_failures = row.failures
-        if requested.action is Disposition.REJECT:
-            return (yield from self._reject(requested))
-        if requested.action is Disposition.RELEASE:
-            yield from self._store(_Row(row.failures))
-            return requested
-        failures = row.failures + 1
-        if isinstance(verdict := self._policy.after(failures, requested.delay), Reject):
-            return (yield from self._reject(settlements.reject(verdict.reason)))
-        if self._backoff is None:
-            yield from self._store(_Row(failures))
-            return settlements.release(verdict.delay)
-        pause = self._backoff.pause_after(failures) if requested.delay is None else requested.delay
-        yield from self._store(_Row(failures), pause)
-        return settlements.release(pause)
+        pause_after = None if self._backoff is None else self._backoff.pause_after
+        outcome, uses_attempt = failure_policy.verdict(
+            requested, row.failures, self._policy, pause_after
+        )
+        if outcome.action is Disposition.RELEASE:
+            failures = row.failures + uses_attempt
+            yield from self._store(AttemptRow(failures), due_ms=_after(outcome.delay or 0))
+        elif is_late:
+            yield from self._store_rejected(PENDING + json.dumps([outcome.reason, outcome.detail]))
+        else:
+            yield from self._reject(outcome)
+        return outcome
 
     def forget(self) -> Operation[None]:
         """Delete the attempt counts of a message that is done. They are no longer needed, because
         the Inbox drops any later copy as a duplicate.
         """
-        yield Sql(_DELETE, self._key)
+        yield from attempt_rows.delete(self._key)
 
-    def _lock(self) -> Operation[_Row | None]:
-        """Lock and return the message's row, which is created if needed. Return None if another
-        copy of the message has been rejected, and this delivery is not a redrive.
-        """
-        yield Sql(
-            "INSERT INTO ciphermq_service_attempts VALUES ($1::text, 0, 0, 0, '', $2::bigint)"
-            " ON CONFLICT (message) DO UPDATE SET at_ms = ciphermq_service_attempts.at_ms",
-            self._key,
-            now_ms(),
-        )
-        (found,) = yield Sql(
-            "SELECT failures, unfinished, rejected, last_copy, at_ms"
-            " FROM ciphermq_service_attempts WHERE message = $1::text",
-            self._key,
-        )
+    def _lock(self) -> Operation[AttemptRow]:
+        """Lock and return the message's row, which is created if needed."""
+        row = yield from attempt_rows.lock(self._key, now_ms())
         # An empty `last_copy` means that the row is new. We delete old rows whenever the table
         # grows, which keeps its size bounded.
-        if not (row := _Row(*found)).last_copy:
+        if not row.last_copy:
             yield from prune()
-        if was_dead_letter := (yield Sql(_EXISTS, self._dead_letter_key)):
-            yield Sql(_DELETE, self._dead_letter_key)
-        if not row.rejected:
+        was_dead_letter = (yield from attempt_rows.read(self._dead_letter_key)) is not None
+        if was_dead_letter:
+            yield from attempt_rows.delete(self._dead_letter_key)
+        self._is_redriven = was_dead_letter or REDRIVEN in row.flags
+        if not row.rejected or row.is_cancelled:
             return row
         # The message has been rejected before. If this very copy became a dead letter then, it is
         # here again because an operator has redriven it (moved it back to its queue).
         # `was_dead_letter` shows that. CipherMQ 2.0.0b3 noted the rejected copy only in
         # `last_copy`, so we check that too.
-        is_redriven = was_dead_letter or row.last_copy == self._copy
-        return _Row() if is_redriven else None  # a redrive resets the counts
+        self._is_redriven |= row.last_copy == self._copy
+        return AttemptRow() if self._is_redriven else row  # a redrive resets the counts
+
+    def _settle_ended(self, row: AttemptRow) -> Operation[Settlement]:
+        """Return the settlement for a copy of a message that is cancelled or rejected."""
+        if row.is_cancelled:
+            return settlements.DISCARD
+        if row.last_copy.startswith(PENDING):
+            reason, detail = json.loads(row.last_copy.removeprefix(PENDING))
+            return (yield from self._reject(settlements.reject(reason, detail)))
+        return (yield from self._dead_letter(FURTHER_COPY))
 
     def _reject(self, rejection: Settlement) -> Operation[Settlement]:
-        yield from self._store(_Row(rejected=1))
+        yield from self._store_rejected(self._copy)
         return (yield from self._dead_letter(rejection))
 
     def _dead_letter(self, rejection: Settlement) -> Operation[Settlement]:
@@ -251,38 +270,32 @@ class MessageHistory:
         )
         return rejection
 
-    def _store(self, row: _Row, pause: float = 0) -> Operation[None]:
-        yield Sql(
-            "UPDATE ciphermq_service_attempts SET failures = $2::int, unfinished = $3::int,"
-            " rejected = $4::int, last_copy = $5::text, at_ms = $6::bigint"
-            " WHERE message = $1::text",
-            self._key,
-            *row._replace(last_copy=self._copy, at_ms=now_ms() + int(pause * 1000)),
-        )
+    def _store_rejected(self, last_copy: str) -> Operation[None]:
+        row = AttemptRow(rejected=1, last_copy=last_copy, at_ms=now_ms())
+        return attempt_rows.store(self._key, row)
+
+    def _store(self, row: AttemptRow, *, due_ms: int | None = None) -> Operation[None]:
+        """Store the counts of `row` for this copy, whose call begins now or is due at `due_ms`."""
+        flags = {
+            DUE: due_ms is not None and row.unfinished > 0,
+            KEYED: self._has_key,
+            REDRIVEN: self._is_redriven,
+        }
+        last_copy = " ".join([self._copy, *(flag for flag, is_set in flags.items() if is_set)])
+        row = row._replace(last_copy=last_copy, at_ms=due_ms or now_ms())
+        return attempt_rows.store(self._key, row)
 
 
-def _chosen_delay(row: _Row, timeout: float, chosen: HandlerBackoff) -> float:
-    """Return the seconds by which a delivery must be postponed to keep the pause that the handler's
-    `backoff` has chosen, or 0 if the handler may be called now.
+def _after(seconds: float) -> int:
+    return now_ms() + int(seconds * 1000)
+
+
+def _capped(left: float) -> float:
+    """Return the rest of a pause as a delay that the broker accepts. Return 0 if the pause is over,
+    or if it ends so far in the future that a clock must be wrong.
     """
-    if not (row.failures or row.unfinished):
-        return 0
-    elapsed = (now_ms() - row.at_ms) / 1000
-    # A call that fails stores in `at_ms` when the next attempt is due. An unfinished call, such as
-    # one that timed out or whose process died, has stored only its start. In that case we compute
-    # the pause here, and count it from that start.
-    pause = chosen.pause_after(row.failures + row.unfinished) if row.unfinished else 0
-    left = pause - elapsed
-    # The pause is over, or it ends so far in the future that a clock must be wrong.
-    if not 0 < left <= limits.MAX_REQUEUE_DELAY + limits.CLOCK_SKEW:
-        return 0
-    # If the last call is unfinished and has not reached its timeout, it may still be running in
-    # another replica. Should it succeed there, this delivery is a duplicate that we want to ack
-    # soon. So we postpone the delivery only briefly, and not by the `backoff` pause, which may take
-    # hours.
-    if row.unfinished and elapsed < timeout:
-        return min(left, limits.NACK_BACKOFF_MAX)
-    return min(left, limits.MAX_REQUEUE_DELAY)
+    is_valid = 0 < left <= limits.MAX_REQUEUE_DELAY + limits.CLOCK_SKEW
+    return min(left, limits.MAX_REQUEUE_DELAY) if is_valid else 0
 
 
 def prune() -> Operation[None]:

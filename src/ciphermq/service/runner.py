@@ -23,6 +23,7 @@ from ciphermq.client.receiving.messages import Message
 from ciphermq.service import topology
 from ciphermq.service.attempt_counts import CrashIsolation
 from ciphermq.service.call_slots import CallSlots, most_calls
+from ciphermq.service.calls.base_caller import BaseCaller
 from ciphermq.service.calls.claimed_calls import ClaimedCaller
 from ciphermq.service.calls.handler_calls import HandlerCaller
 from ciphermq.service.calls.shared_calls import SharedTransactionCaller
@@ -90,7 +91,7 @@ class ServiceRunner:
         self._ending = asyncio.Event()
         self._error: BaseException | None = None
 
-    def _caller_for(self, handler: HandlerDefinition) -> HandlerCaller:
+    def _caller_for(self, handler: HandlerDefinition) -> BaseCaller:
         common = (handler, self.database, self.metrics, self._isolation, self._failed)
         if not handler.has_transaction:
             return ClaimedCaller(*common, claims=self._claims, slots=self._claimed_slots)
@@ -180,6 +181,7 @@ class ServiceRunner:
             self.database.check_not_replaced()
             for worker in self._workers:
                 worker.check_not_hung()
+                worker.report_progress()
             if not announced and self.why_not_ready() is None:
                 announced = True
                 _log.info("the service is ready", service=client.name, queues=self.queues)

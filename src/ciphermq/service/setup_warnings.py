@@ -14,8 +14,9 @@ from ciphermq._common.quantities import to_seconds
 from ciphermq._common.telemetry import get_logger
 from ciphermq._common.threads import in_thread
 from ciphermq.client.client import Client
-from ciphermq.client.database.index_hints import in_index
-from ciphermq.client.database.operations import query
+from ciphermq.client.database.index_hints import as_filter, in_index
+from ciphermq.client.database.operations import Operation, Rows, Sql
+from ciphermq.client.outbox import paused_rows
 from ciphermq.errors import CipherMQError
 from ciphermq.protocol import ids
 from ciphermq.service import topology
@@ -31,28 +32,13 @@ _GROWTH: Final = 1.25
 _LONGEST_INTERVAL: Final = 60.0
 _REPEAT_AFTER: Final = 3600.0
 
-_OLDEST_ROW: Final = (
-    f"FROM ciphermq_outbox_waiting WHERE route = r.id AND {in_index('receipts = 1')}"
-    " ORDER BY seq LIMIT 1"
-)
-"""The part of a subquery from ``FROM`` on. For the Outbox's destination `r`, it finds the oldest
-message that still awaits a receipt. While a destination returns no receipts, the relay resends only
-that message.
-"""
-
-_SILENT_PEERS: Final = (
-    "SELECT DISTINCT receivers, (SELECT min(sealed_ms) FROM ciphermq_outbox_sealed"  # noqa: S608
-    f" WHERE route = r.id) <= (SELECT sent_ms {_OLDEST_ROW})"
-    f" FROM ciphermq_outbox_route r WHERE (SELECT attempts {_OLDEST_ROW}) > 1"
-)
-"""Selects the receivers whose oldest message without a receipt has been sent more than once. The
-second column is true if the broker has not yet confirmed the latest resend of that message.
-"""
+_ANSWER_TIME: Final = 5.0
+"""Seconds that a receiver gets to answer a resent message, before it counts as silent."""
 
 _NO_RECEIPTS: Final = (
     "a receiver returns no receipts, so its messages are sent again: check that it runs, and that "
     "its `senders` names this service. If it has no Inbox, send with `receipts=False`. If it has "
-    "slow jobs, raise `resend_after`"
+    "slow jobs, and is no service or an older one, raise `resend_after`"
 )
 _OTHER_CONSUMER: Final = (
     "the queue has another consumer: unless that consumer uses the same SQLite file, a message "
@@ -94,10 +80,11 @@ async def keep_advising(
         former_topics = [row["name"] async for row in topics if row["name"] not in queues]
     while True:
         with suppress(CipherMQError):  # the relay and the receivers log their errors
-            rows = await in_thread(database.read, query(_SILENT_PEERS))
-            # If the broker has not confirmed the latest resend, the missing receipt says nothing
-            # about the receiver. So that receiver's metric keeps its previous value.
-            silent = {peer for peer, is_unconfirmed in rows if not is_unconfirmed}
+            finding = _silent_peers(to_seconds(database.receipts.resend_after))
+            rows = await in_thread(database.read, finding)
+            # If it is too early for an answer, the missing receipt says nothing about the receiver.
+            # So that receiver's metric keeps its previous value.
+            silent = {peer for peer, is_too_early in rows if not is_too_early}
             earlier = {peer for peer, _ in rows}.intersection(metrics.silent_receivers)
             metrics.silent_receivers = sorted(silent | earlier)
             for peer in sorted(silent):
@@ -116,6 +103,28 @@ async def keep_advising(
                     warn(_NO_TOPIC_HANDLER, queue=queue)
         await asyncio.sleep(interval := min(interval, to_seconds(database.receipts.resend_after)))
         interval = min(interval * _GROWTH, _LONGEST_INTERVAL)
+
+
+def _silent_peers(resend_after: float) -> Operation[Rows]:
+    """Return the receivers whose oldest message without a receipt or a pause has been resent.
+
+    While a destination returns no receipts, the relay resends only that message. The second column
+    is true if the latest resend is very recent, or if the broker has not confirmed it yet.
+    """
+    queued = yield from paused_rows.read_queued_ms()
+    oldest = (
+        f"FROM ciphermq_outbox_waiting WHERE route = r.id AND {in_index('receipts = 1')}"
+        f" AND {as_filter(f'{queued} <= sent_ms')} ORDER BY seq LIMIT 1"
+    )
+    # With a very short `resend_after`, the latest resend would always be too recent.
+    recent_ms = clock.now_ms() - int(min(_ANSWER_TIME, 8 * resend_after) * 1000)
+    rows = yield Sql(
+        "SELECT DISTINCT receivers, (SELECT sent_ms > $1::bigint OR sent_ms >="  # noqa: S608
+        f" (SELECT min(sealed_ms) FROM ciphermq_outbox_sealed WHERE route = r.id) {oldest})"
+        f" FROM ciphermq_outbox_route r WHERE (SELECT attempts {oldest}) > 1",
+        recent_ms,
+    )
+    return rows
 
 
 async def _is_unread(client: Client, queue: str) -> bool:

@@ -57,6 +57,11 @@ SERVICE: Final = "ciphermq: service"
 messages: see the module `rejected_messages`.
 """
 
+RESEND_AFTER: Final = "ciphermq: resend after"
+"""The name under which a relay stores its `resend_after` in milliseconds, once a receiver has
+paused a message. See the module `paused_rows`.
+"""
+
 STALLED_SINCE: Final = "ciphermq: stalled since"
 """The name of the stored time since which the relay has been waiting for the broker to confirm a
 batch. See the module `stalls`.

@@ -14,6 +14,8 @@ just be long. As in TCP, a message is resent only on evidence, and only after it
 
 A receipt counts as news only if it is the first for some message, or reports a later batch than all
 receipts before it. Otherwise a broker could replay an old receipt to keep a sender waiting forever.
+
+A message that its receiver has paused counts as sent at the end of the pause: see `paused_rows`.
 """
 
 from __future__ import annotations
@@ -119,6 +121,14 @@ def for_service(policy: Receipts | None) -> Receipts:
 def backoff_ms(policy: Receipts, attempt: int) -> int:
     """Return how long to wait for a receipt after attempt number `attempt`, counted from 1."""
     return math.ceil(to_seconds(policy.resend_after) * 1000) << min(attempt - 1, _DOUBLINGS)
+
+
+def backoff_sql(first_ms: int) -> str:
+    """Return `backoff_ms` as SQL for a waiting row, given the wait after the first attempt."""
+    doublings = (
+        f"WHEN attempts > {_DOUBLINGS} THEN {_DOUBLINGS} WHEN attempts > 0 THEN attempts - 1"
+    )
+    return f"({first_ms:d}::bigint << CASE {doublings} ELSE 0 END)"
 
 
 def all_attempts_ms(policy: Receipts) -> int:

@@ -7,7 +7,7 @@ from contextlib import suppress
 import msgspec
 
 from ciphermq.client.database.operations import Operation, Sql
-from ciphermq.client.outbox import rejected_messages, revoked_readers, stalls
+from ciphermq.client.outbox import paused_rows, rejected_messages, revoked_readers, stalls
 from ciphermq.client.outbox.order import key_holds, key_order
 from ciphermq.errors import BatchError
 from ciphermq.protocol import bitmap, body, ids
@@ -25,7 +25,7 @@ class OutboxStatus(msgspec.Struct, frozen=True):
         failed: Messages in `Outbox.failed`.
         failed_by_code: The failed messages for each `FailedMessages.code`.
         oldest_age: Seconds since the first waiting, held or owed message was added or, if it was
-            delayed, became due. It is 0 if there is none.
+            delayed or its receiver has paused it, became due. It is 0 if there is none.
         left_out: For each receiver that was left out because its certificate was revoked, how many
             messages it has missed. They count as failed.
         held: Messages with a `key` that no relay has released for sending yet, usually because an
@@ -69,9 +69,14 @@ def read_status(now_ms: int, rejected: int | None = None) -> Operation[OutboxSta
     )
     # Find the oldest message, whose id begins with its creation time. Skip ids from the future, so
     # that a row from a clock that was ahead doesn't hide the rows behind it.
+    # A message that its receiver has paused counts like one that is delayed until the pause's end.
+    # It counts only once its receipt is overdue, so that its retries don't hide a stuck message.
+    queued = yield from paused_rows.read_queued_ms()
     first = yield Sql(
-        "SELECT id, due_ms, CASE WHEN id IS NULL THEN body END FROM ciphermq_outbox_waiting"
-        " WHERE due_ms <= $1::bigint AND (id IS NULL OR id < $2::bytea) ORDER BY seq LIMIT 1",
+        f"SELECT id, CASE WHEN {queued} > sent_ms THEN {queued} ELSE due_ms END,"
+        " CASE WHEN id IS NULL THEN body END FROM ciphermq_outbox_waiting"
+        f" WHERE due_ms <= $1::bigint AND ({queued} <= sent_ms OR again_ms <= $1::bigint)"
+        " AND (id IS NULL OR id < $2::bytea) ORDER BY seq LIMIT 1",
         *(now_ms, now_ms.to_bytes(6, "big")),
     )
     times = [now_ms, sealed_ms or now_ms]

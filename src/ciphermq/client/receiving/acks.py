@@ -69,6 +69,9 @@ class DeliveryHolder(Protocol):
     def release(self, bits: Bitmap) -> None:
         """Requeue these messages when the receiver stops, without counting a delivery attempt."""
 
+    def note_waiting(self, bits: Bitmap) -> None:
+        """Report that these unacked messages only wait, so that a crash is not their fault."""
+
 
 class RunDelivery:
     """Settles a run: consecutive messages from the index `start` of the delivered batch `whole`.
@@ -102,6 +105,10 @@ class RunDelivery:
     def release(self, bits: Bitmap) -> None:
         """See `DeliveryHolder.release`."""
         self.whole.release(bits << self.start)
+
+    def note_waiting(self, bits: Bitmap) -> None:
+        """See `DeliveryHolder.note_waiting`."""
+        self.whole.note_waiting(bits << self.start)
 
 
 BatchKey = tuple[str, str | None, bytes]
@@ -268,8 +275,9 @@ class BatchAcks:
         retry = self._flusher.retry_in_place
         if retry is not None and retry(self, bits, delay, tried):
             return
-        if tried:
-            self._fail(bits, send, block=block)
+        # A message that waits at the broker for its delay must not be reported as missing.
+        if tried or delay:
+            self._fail(bits, send, block=block and tried)
         else:
             send()
 
@@ -358,6 +366,16 @@ class BatchAcks:
             self.committed |= bits
             self._flusher.note_duplicate(self.origin, bits)
             self.ack(bits)
+
+    def discard(self, bits: Bitmap) -> None:
+        """Remove these messages from the broker, with no entry in the Inbox and no receipt."""
+        with self._flusher.lock:
+            bits &= self.open
+            if bits:
+                self.open ^= bits
+                self.nacked |= bits
+                self._fail(bits, partial(self.delivery.ack, bits))
+                self._flusher.note(self)
 
     def drop(self, bits: Bitmap) -> None:
         """Stop tracking messages that the application never got, and that will be redelivered."""

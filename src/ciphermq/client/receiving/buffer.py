@@ -128,6 +128,10 @@ class ReceiveBuffer:
         """Whether the receiver has an Inbox that only one thread may use."""
         return self.inbox is not None and not self.inbox.is_thread_safe()
 
+    def in_flight(self) -> list[BatchAcks]:
+        """Return the opened batches that have unsettled messages. This needs no lock."""
+        return [each for each in self._flusher.held if each.open and not each.delivery.lost]
+
     # --- delivering -----------------------------------------------------------------------------
 
     def next_message(self) -> Message | None:

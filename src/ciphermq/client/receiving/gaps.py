@@ -194,6 +194,7 @@ class GapWatch:
         value of `_waited`, the clock for the timeout, at that check.
         """
         self._waited = 0.0
+        self._stopped_until = 0.0
         self._empty_since: float | None = None
         self._checked_at = 0.0
         self._consumer_check_at = clock.source.monotonic() + _CONSUMER_CHECK
@@ -318,6 +319,10 @@ class GapWatch:
             self._wake()
 
     # --- checking -----------------------------------------------------------------------------
+
+    def stop_timeout(self, seconds: float) -> None:
+        """Stop the timeout of missing messages for a while, because the receiver takes none."""
+        self._stopped_until = clock.source.monotonic() + seconds
 
     def next_due(self) -> float | None:
         """Return the seconds until `check` is due, or None if there is nothing to check."""
@@ -467,7 +472,8 @@ class GapWatch:
         # connection, or time in which the application blocks. No checks run during such times, so
         # they show as a long interval between two checks. We therefore count each interval only up
         # to a limit.
-        passed, timeout = now - self._checked_at, self.timeout
+        passed = max(0.0, now - max(self._checked_at, self._stopped_until))
+        timeout = self.timeout
         self._waited += passed if self._strict else min(passed, 2 * _SLOWEST)
         self._checked_at = now
         # Note what is missing now, so that each number has its own timeout. Otherwise one message

@@ -2,6 +2,8 @@
 
 A receipt that fails for a temporary reason is retried, but is kept only in memory. A sender that
 gets no receipt sends the message again, and the duplicate gets another receipt.
+
+Pause notices, which ask a sender to wait longer for a receipt, travel in the same way.
 """
 
 from __future__ import annotations
@@ -36,9 +38,11 @@ from ciphermq.errors import (
     ReceiverFault,
     TransportError,
 )
-from ciphermq.protocol import ids
+from ciphermq.protocol import ids, pause_notice
 from ciphermq.protocol.bitmap import Bitmap
 from ciphermq.protocol.body import Body
+from ciphermq.protocol.message import OutgoingMessage
+from ciphermq.protocol.pause_notice import PauseNotice
 from ciphermq.protocol.receipt import MAX_RECEIPT_RANGES, SettledRange, ranges_of
 
 RECEIPT_LINGER: Final = 0.05  # limit
@@ -92,10 +96,11 @@ class _Unsent(NamedTuple):
 
     ranges: list[SettledRange]
     reached_ms: int
+    notice: PauseNotice | None = None
 
     @property
     def weight(self) -> int:
-        return max(len(self.ranges), _LEAST_WEIGHT)
+        return max(len(self.notice.until_ms if self.notice else self.ranges), _LEAST_WEIGHT)
 
 
 @dataclass(slots=True)
@@ -106,6 +111,7 @@ class _PendingReceipts:
     bits: dict[tuple[bytes, bool], Bitmap] = field(default_factory=dict)
     """The messages to report, by their batch id and by whether they are done or rejected."""
     reached_ms: int = 0
+    notices: list[PauseNotice] = field(default_factory=list)
     notes: int = 0
     """How many times messages were added to these receipts. `_linger` delays the sending while this
     number keeps growing.
@@ -127,7 +133,18 @@ class _PendingReceipts:
             for each in ranges_of(base_id, bits, done=done)
         ]
         starts = range(0, len(ranges), MAX_RECEIPT_RANGES)
-        return [_Unsent(ranges[at : at + MAX_RECEIPT_RANGES], self.reached_ms) for at in starts]
+        unsent = [_Unsent(ranges[at : at + MAX_RECEIPT_RANGES], self.reached_ms) for at in starts]
+        return unsent + [_Unsent([pause_notice.NO_MESSAGE], 0, each) for each in self.notices]
+
+    def add_pause(self, base_id: bytes, until_ms: int, reached_ms: int, *, is_busy: bool) -> None:
+        if not self.notices or len(self.notices[-1].until_ms) == pause_notice.MAX_PAUSES:
+            self.notices.append(PauseNotice({}))
+        last = self.notices[-1]
+        last.until_ms[base_id] = max(until_ms, last.until_ms.get(base_id, 0))
+        self.notices[-1] = last._replace(
+            reached_ms=max(last.reached_ms, reached_ms), is_busy=last.is_busy or is_busy
+        )
+        self.notes += 1
 
 
 class ReceiptSender:
@@ -168,6 +185,26 @@ class ReceiptSender:
             owed.keys += keyed
             is_first_key = keyed and owed.keys == 1
         if begins or is_first_key:
+            with suppress(RuntimeError):  # the event loop has ended
+                self._loop.call_soon_threadsafe(self._start, address)
+
+    def note_pause(
+        self, origin: DeliveryInfo, seconds: float, *, reached_ms: int = 0, is_busy: bool = False
+    ) -> None:
+        """Tell a message's sender to expect no receipt for this long. Any thread may call this.
+
+        `PauseNotice` explains the other arguments.
+        """
+        # The messages of one `add_many` are resent together, so one's pause would hide another's
+        # loss.
+        if origin.sender is None or not origin.receipts or origin.count > 1:
+            return
+        address, until_ms = _address_of(origin), now_ms() + int(seconds * 1000)
+        with self._lock:
+            if begins := address not in self._owed:
+                self._owed[address] = _PendingReceipts(self._loop.create_future())
+            self._owed[address].add_pause(origin.batch_id, until_ms, reached_ms, is_busy=is_busy)
+        if begins:
             with suppress(RuntimeError):  # the event loop has ended
                 self._loop.call_soon_threadsafe(self._start, address)
 
@@ -279,7 +316,11 @@ class ReceiptSender:
     async def _attempt(self, address: ReceiptAddress, receipt: _Unsent) -> bool:
         """Try to send a receipt. Return False if it must be retried."""
         try:
-            await self._send(address, receipt.ranges, receipt.reached_ms)
+            if receipt.notice is None:
+                await self._send(address, receipt.ranges, receipt.reached_ms)
+            else:
+                headers = {pause_notice.HEADER: pause_notice.encode(receipt.notice)}
+                await self._send(address, receipt.ranges, receipt.reached_ms, headers)
         except CipherMQError as error:
             is_open = not (self._closed or self._context.connection.closed)
             retries = is_open and isinstance(error, _TEMPORARY)
@@ -297,7 +338,11 @@ class ReceiptSender:
                 return
 
     async def _send(
-        self, address: ReceiptAddress, ranges: list[SettledRange], reached_ms: int
+        self,
+        address: ReceiptAddress,
+        ranges: list[SettledRange],
+        reached_ms: int,
+        headers: dict[str, str] | None = None,
     ) -> None:
         route = Route(address.sender, "", ids.receipt_queue(address.sender, address.token))
         keys = await self._sealer.keys(route.to)
@@ -313,7 +358,8 @@ class ReceiptSender:
             now_ms=now_ms(),
         )
         receipt = await in_thread(make) if signer.blocking else make()
-        sealed = await self._sealer.seal(Body.of_payloads([receipt], now_ms()), route, keys)
+        body = Body.of([OutgoingMessage(receipt, headers or {}, None, now_ms())])
+        sealed = await self._sealer.seal(body, route, keys)
         answer: asyncio.Future[BaseException | None] = self._loop.create_future()
         self._publisher.send(
             PublishStream(1),

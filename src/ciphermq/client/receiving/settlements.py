@@ -21,12 +21,14 @@ traceback might not fit in a frame.
 
 
 class Disposition(enum.Enum):
-    """The ways to settle a message. `Message` has a method of the same name for each."""
+    """The ways to settle a message. `Message` has a method for each of the first four."""
 
     ACK = enum.auto()
     NACK = enum.auto()
     RELEASE = enum.auto()
     REJECT = enum.auto()
+    DISCARD = enum.auto()
+    """For a service's surplus copies and cancelled jobs: see `BatchAcks.discard`."""
 
 
 class Settlement(NamedTuple):
@@ -46,6 +48,8 @@ class Settlement(NamedTuple):
         """
         if self.action is Disposition.ACK:
             settling.ack(bits)
+        elif self.action is Disposition.DISCARD:
+            settling.discard(bits)
         elif self.action is Disposition.REJECT:
             settling.nack(
                 bits, requeue=False, reason=self.reason, detail=self.detail, receipt=self.receipt
@@ -55,6 +59,7 @@ class Settlement(NamedTuple):
 
 
 ACK: Final = Settlement(Disposition.ACK)
+DISCARD: Final = Settlement(Disposition.DISCARD)
 
 
 def nack(delay: Seconds | None = None) -> Settlement:

@@ -59,6 +59,8 @@ class Subscription:
             context, queue, name=name, prefetch=prefetch, on_ending=on_ending, exclusive=exclusive
         )
         self.counts = self.feed.counts
+        self.on_paused = context.on_paused
+        """The function that asks a message's sender to wait longer for its receipt."""
         self.on_settled = context.on_settled
         """The function that sends a receipt for settled messages to their sender."""
         self._name = name

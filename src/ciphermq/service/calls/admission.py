@@ -5,7 +5,6 @@ doesn't count towards the handler's timeout.
 from __future__ import annotations
 
 import asyncio
-import math
 from concurrent.futures import Future
 from contextlib import suppress
 from typing import Final
@@ -97,5 +96,8 @@ class CallSlot:
         self._admission.slots.admit_waiting()
         must_wait = not admitted.done()
         call.waiting_for_slot = must_wait and self._admission.handler.uses_spare
-        call.restart_timeout(after=math.inf if must_wait else 0.0)
+        if must_wait:
+            call.stop_timeout()
+        else:
+            call.restart_timeout()
         return must_wait

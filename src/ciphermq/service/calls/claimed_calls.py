@@ -9,7 +9,6 @@ waits while the function runs in the service's event loop.
 from __future__ import annotations
 
 import asyncio
-import math
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Any, Final, cast
@@ -28,20 +27,15 @@ from ciphermq.protocol import retry_policy
 from ciphermq.service.attempt_counts import CrashIsolation
 from ciphermq.service.call_slots import CallSlots
 from ciphermq.service.calls.admission import CallAdmission, CallSlot
+from ciphermq.service.calls.base_caller import BaseCaller, MeasuredCall, span_of
 from ciphermq.service.calls.borrowed_loop import BorrowedLoop
-from ciphermq.service.calls.handler_calls import (
-    CallSource,
-    HandlerCaller,
-    MeasuredCall,
-    RollBack,
-    may_have_history,
-    span_of,
-)
+from ciphermq.service.calls.call_records import CallSource, may_have_history
 from ciphermq.service.calls.handler_message import HandlerMessage
 from ciphermq.service.claims.holder import ClaimHolder
 from ciphermq.service.claims.table import Claim
 from ciphermq.service.database import ServiceDatabase, cancellable, is_unavailable
-from ciphermq.service.handlers import HandlerDefinition, ReturnsCoroutine, is_async
+from ciphermq.service.failure_policy import CallCancelled
+from ciphermq.service.handlers import HandlerDefinition, is_async
 from ciphermq.service.metrics import ServiceMetrics
 from ciphermq.service.orm.view_scope import as_in_async_view, as_in_view
 
@@ -84,12 +78,16 @@ class ClaimedMessage(HandlerMessage):
         """Note the ack, which is sent once the message is recorded as done."""
         self._is_acked = True
 
+    def _settle(self, settlement: Settlement) -> None:
+        if not self._is_acked:
+            super()._settle(settlement)
+
     def _send_late(self, send: Callable[[], Any]) -> Any:
         # `send` blocks until the event loop has done its work, so a task must not call it directly.
         return in_thread(send) if self._is_async else send()
 
 
-class ClaimedCaller(HandlerCaller):
+class ClaimedCaller(BaseCaller):
     """Makes and settles the calls of one handler with `transaction=False`.
 
     Create this object in the service's event loop. `slots` limits the number of concurrent calls of
@@ -113,6 +111,7 @@ class ClaimedCaller(HandlerCaller):
         self._claims = claims
         self._loop = BorrowedLoop()
         self._is_async = is_async(handler.function)
+        self.records.on_coroutine = self._switch_to_async
 
     def call(self, source: CallSource, call: HandlerCall) -> Settlement:
         """Handle a message, and return its settlement."""
@@ -120,7 +119,7 @@ class ClaimedCaller(HandlerCaller):
         # 1. Wait until the limit on concurrent calls allows this one. Only the handler function's
         # own time counts towards the timeout.
         with CallSlot(self.admission, call), self._claims.holding(message) as claim:
-            call.restart_timeout(after=math.inf)
+            call.stop_timeout()
             # 2. In one transaction, check that the Inbox doesn't have the message as done, and take
             # the claim that keeps other workers from handling it.
             if claim is None:
@@ -144,11 +143,11 @@ class ClaimedCaller(HandlerCaller):
         # 3. If the message may have been delivered before, record this attempt. The handler is not
         # called if, for example, the message has used up its attempts.
         has_history = may_have_history(message)
-        if has_history and (instead := self._record_start(source, call.message)) is not None:
+        if has_history and (instead := self.records.start(source, call.message)) is not None:
             return instead
         if not has_history and self._may_be_paused(message):
-            # Requeue the message. Its redelivery goes through `_record_start`, which postpones the
-            # call until the `backoff` pause is over.
+            # Requeue the message. Its redelivery goes through `CallRecords.start`, which postpones
+            # the call until the `backoff` pause is over.
             return settlements.release()
         with MeasuredCall(call, self._metrics) as measured:
             try:
@@ -157,20 +156,20 @@ class ClaimedCaller(HandlerCaller):
             except Exception as error:  # noqa: BLE001 - a handler may raise anything
                 if not call.has_succeeded:
                     # 5. Count a failure, and decide between another attempt and a rejection.
-                    return self._record_failure(source, message, error)
+                    return self.records.failure(source, message, error, claim)
                 # Closing the ORM's session fails if the database has dropped its connection while
                 # the function was waiting. The function's work is done all the same.
                 _log.warning(
                     "a handler has returned, so its message is done, but the clean-up after the "
                     "call has failed",
-                    **self._names(message),
+                    **self.records.names(message),
                     exc_info=error,
                 )
             # 6. Record the message as done, even if the call has timed out.
             self._record_done(source, claim, message)
         self._count_committed(measured.seconds)
         if has_history:
-            self._forget_history(message)
+            self.records.forget(message)
         return settlements.ACK
 
     def _may_be_paused(self, message: Message) -> bool:
@@ -180,10 +179,7 @@ class ClaimedCaller(HandlerCaller):
         A delivery can wait behind slow calls for so long that the sender resends the message. The
         resent copy may have failed in another replica meanwhile, which starts such a pause.
         """
-        if self._handler.backoff is None:
-            return False
-        with self._pausing_in_outages():
-            return self._database.update_history(self._history(message).exists())
+        return self._handler.backoff is not None and self.records.has_attempts(message)
 
     # --- the claim ------------------------------------------------------------------------------
 
@@ -192,9 +188,9 @@ class ClaimedCaller(HandlerCaller):
         message is done, refused or claimed by another worker, return the settlement to apply
         instead.
         """
-        with self._pausing_in_outages():
+        with self.records.pausing_in_outages():
             known = self._claims.store.take(claim, message)
-        self._database_failed = False
+        self.records.database_failed = False
         if known is None:
             return _requeue_copy(message)
         if isinstance(known, BatchError):
@@ -223,22 +219,22 @@ class ClaimedCaller(HandlerCaller):
                         raise
                     self._note_unrecorded(message, error, is_first=not pauses.attempts)
                 clock.source.sleep(pauses.next())
-        self._database_failed = False
+        self.records.database_failed = False
         if not was_held:
             _log.warning(
                 "a call's claim has expired, so another worker has started the handler for the "
                 "same message: check whether its effect has happened twice",
-                **self._names(message),
+                **self.records.names(message),
             )
 
     def _note_unrecorded(self, message: Message, error: InboxError, *, is_first: bool) -> None:
-        self._database_failed = True
+        self.records.database_failed = True
         if is_first:
             _log.warning(
                 "a handler has returned, but its message can't be recorded as done yet: the "
                 "service keeps trying, and the handler runs again only if this process ends first "
                 "or its claim expires",
-                **self._names(message),
+                **self.records.names(message),
                 reason=str(error),
             )
 
@@ -265,7 +261,7 @@ class ClaimedCaller(HandlerCaller):
                         self._handle(payload, None, message)
                         call.has_succeeded = True
         finally:
-            call.restart_timeout(after=math.inf)
+            call.stop_timeout()
             # Django may keep this thread's connection open. We close it, so that an idle worker
             # thread holds no database connection.
             django_connections.close_all()
@@ -282,35 +278,16 @@ class ClaimedCaller(HandlerCaller):
         try:
             with cancellable(call, task.cancel):
                 if call.timed_out:  # the event loop was blocked, and has only now begun this task
-                    raise TimeoutError
+                    raise CallCancelled("the call has timed out before it began")
                 if django_connections.is_used():
                     await django_connections.as_in_async_request(in_view())
                 else:
                     await in_view()
         except asyncio.CancelledError:
-            raise Requeue("the call was cancelled") from None
+            raise CallCancelled("the call was cancelled") from None
 
-    def _record_failure(
-        self, source: CallSource, message: HandlerMessage, error: Exception
-    ) -> Settlement:
-        """Record a call that has raised `error`, and return the message's settlement.
-
-        Every error except `Requeue` counts as a delivery attempt, even a deadlock or a locked
-        database. Without a transaction, no rollback undoes what the handler has done, so the number
-        of retries must be limited.
-        """
-        if isinstance(error, ReturnsCoroutine):
-            self._is_async = True
-            self._end_uncounted(message)
-            return settlements.release()
-        if message.settling.timed_out & message.bits:
-            # The call has already timed out. A timed-out attempt is counted at the message's next
-            # delivery, so we must not count it here too.
-            raise error
-        if _is_requeue(error):
-            self._end_uncounted(message)
-            raise Requeue(str(error).partition("\n")[0]) from error
-        return self._end_counted(source, message, None if isinstance(error, RollBack) else error)
+    def _switch_to_async(self) -> None:
+        self._is_async = True
 
 
 def _requeue_copy(message: Message) -> Settlement:
@@ -319,9 +296,3 @@ def _requeue_copy(message: Message) -> Settlement:
     """
     delay = retry_policy.backoff(message.redeliveries + 1)
     return settlements.release(min(delay, _LONGEST_COPY_DELAY))
-
-
-def _is_requeue(error: Exception) -> bool:
-    if isinstance(error, ExceptionGroup):
-        return all(map(_is_requeue, error.exceptions))
-    return isinstance(error, Requeue)

@@ -59,7 +59,9 @@ class HandlerMessage(Message):
         return self.requested_settlement is not None or super().settled
 
     def _settle(self, settlement: Settlement) -> None:
-        if not self.settled:
+        # A timeout settles the message too. What the handler asks for afterwards is still logged.
+        is_late = self.settling.timed_out & self.bits and self.requested_settlement is None
+        if is_late or not self.settled:
             self.requested_settlement = settlement
 
     def reply(

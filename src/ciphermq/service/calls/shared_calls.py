@@ -23,10 +23,13 @@ from ciphermq.client.receiving.messages import Message
 from ciphermq.client.receiving.settlements import Settlement
 from ciphermq.errors import Requeue
 from ciphermq.service.calls.admission import CallSlot
-from ciphermq.service.calls.handler_calls import CallSource, HandlerCaller, RollBack, span_of
+from ciphermq.service.calls.base_caller import span_of
+from ciphermq.service.calls.call_records import CallSource
+from ciphermq.service.calls.handler_calls import HandlerCaller
 from ciphermq.service.calls.handler_message import HandlerMessage
 from ciphermq.service.calls.sharing_watch import SharingWatch
 from ciphermq.service.database import CannotShare, SharedTransaction
+from ciphermq.service.failure_policy import RollBack
 from ciphermq.service.handlers import ReturnsCoroutine
 
 _log = get_logger("client")
@@ -156,6 +159,6 @@ class SharedTransactionCaller(HandlerCaller):
             self._on_error(error, call.message)
             _log.warning(
                 "a shared transaction failed, so its messages are handled singly",
-                **self._names(call.message),
+                **self.records.names(call.message),
                 exc_info=error,
             )

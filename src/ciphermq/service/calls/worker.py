@@ -7,7 +7,7 @@ from __future__ import annotations
 import asyncio
 from contextlib import nullcontext
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, cast
 
 from ciphermq._common import clock, django_connections
 from ciphermq._common.telemetry import get_logger
@@ -21,9 +21,12 @@ from ciphermq.client.receiving.receiver import Receiver
 from ciphermq.errors import AccessRefused, Refused, Unfinished
 from ciphermq.service import topology
 from ciphermq.service.call_slots import SERVICE_SPARE_CALLS
+from ciphermq.service.calls.base_caller import BaseCaller
 from ciphermq.service.calls.borrowed_loop import BorrowedLoop
+from ciphermq.service.calls.call_records import CallSource
 from ciphermq.service.calls.group_key import GroupKeyWatch
-from ciphermq.service.calls.handler_calls import CallSource, HandlerCaller
+from ciphermq.service.calls.handler_calls import HandlerCaller
+from ciphermq.service.calls.progress import ProgressReports
 from ciphermq.service.calls.queue_limit import QueueLimit
 from ciphermq.service.database import ServiceDatabase
 from ciphermq.service.handlers import SERVICE_MAX_SIZE, HandlerDefinition, naming, starts_async
@@ -71,7 +74,7 @@ class QueueWorker:
     def __init__(
         self,
         handler: HandlerDefinition,
-        caller: HandlerCaller,
+        caller: BaseCaller,
         database: ServiceDatabase,
         metrics: ServiceMetrics,
     ) -> None:
@@ -80,6 +83,7 @@ class QueueWorker:
             self.concurrency = database.slots(handler.concurrency)
             self._is_async = starts_async(handler.function, database.check_function)
             self._open_inbox = database.inbox
+            caller.records.on_coroutine = self._switch_to_async
         else:
             self.concurrency = handler.concurrency or 1 + SERVICE_SPARE_CALLS
             # `ClaimedCaller` always works in threads, and starts an async handler in the event loop
@@ -95,10 +99,10 @@ class QueueWorker:
         """The scheduler of the current receiver comes last. Before it are the schedulers of closed
         receivers that still have hung calls.
         """
+        self._progress: ProgressReports | None = None
         self._group_key: GroupKeyWatch | None = None
         self._receiving = False
         self._hung_checks = 0
-        caller.on_coroutine = self._switch_to_async
 
     def why_not_ready(self) -> str | None:
         """Return why the worker isn't ready, or None if it is.
@@ -139,6 +143,14 @@ class QueueWorker:
                 f"{max(ages) * self.handler.timeout:.0f} s, and its timeout is "
                 f"{self.handler.timeout:g} s"
             )
+
+    def report_progress(self) -> None:
+        """Tell senders about the messages that this worker has had for long. Call this regularly.
+
+        A worker without its database stays silent, so that its senders raise their alert.
+        """
+        if self._progress is not None and not self._caller.records.database_failed:
+            self._progress.report_slow(self._usable_slots())
 
     def working_calls(self) -> list[HandlerCall]:
         """Return the calls whose handler, commit or commit hooks are under way."""
@@ -195,6 +207,7 @@ class QueueWorker:
 
     async def _let_calls_end(self, task: asyncio.Task[None], records_until: float) -> None:
         while not task.done() and min(self._ages(), default=1) < 1:
+            self.report_progress()
             await asyncio.wait((task,), timeout=_POLL)
         # A handler with `transaction=False` may have returned while the database is unavailable, so
         # that its message is not yet recorded as done. If the process ended now, another worker
@@ -224,8 +237,9 @@ class QueueWorker:
                 await in_daemon_thread(partial(self._receive_blocking, client, loop))
                 if self._admission.is_stopping or not self._needs_async():
                     return
+            caller = cast("HandlerCaller", self._caller)  # no other caller has an async receiver
             with self._open_inbox() as inbox:
-                await self._run_receiver(client, loop, inbox, self._caller.dispatch_async)
+                await self._run_receiver(client, loop, inbox, caller.dispatch_async)
         finally:
             self._receiving = False
             loop.returned = True
@@ -281,7 +295,8 @@ class QueueWorker:
         )
         scheduler = receiver.new_scheduler(self._caller, options)
         self._schedulers = [*filter(_has_hung_call, self._schedulers), scheduler]
-        source = CallSource(inbox, QueueLimit(receiver.source.counts, loop))
+        self._progress = ProgressReports(scheduler, receiver.source.on_paused)
+        source = CallSource(inbox, QueueLimit(receiver.source.counts, loop), self._progress)
         return receiver.run_calls(scheduler, partial(dispatch, source), passes_call=True)
 
     def _prefetch(self) -> int:

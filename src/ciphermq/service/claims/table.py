@@ -75,6 +75,11 @@ def renew(claims: Sequence[Claim], now_ms: int) -> Operation[None]:
         yield Sql(_SET_EXPIRY, *claim, _expiry(now_ms))
 
 
+def is_held(claim: Claim) -> Operation[bool]:
+    """Return whether our claim is still stored, so that no other worker has taken it over."""
+    return any(holder == claim.holder for holder, _ in (yield Sql(_FIND, claim.message)))
+
+
 def release(claim: Claim) -> Operation[bool]:
     """Delete our claim on a message and return True. Return False if our claim had expired, and
     another worker now holds one.

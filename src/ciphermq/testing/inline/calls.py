@@ -10,8 +10,10 @@ from ciphermq.client.receiving.acks import AckFlusher, BatchAcks, DeliveryInfo
 from ciphermq.client.receiving.messages import Message
 from ciphermq.protocol.bitmap import Bitmap
 from ciphermq.service.attempt_counts import CrashIsolation
-from ciphermq.service.calls.handler_calls import HandlerCaller, RollBack, span_of
+from ciphermq.service.calls.base_caller import span_of
+from ciphermq.service.calls.handler_calls import HandlerCaller
 from ciphermq.service.calls.handler_message import HandlerMessage
+from ciphermq.service.failure_policy import RollBack
 from ciphermq.service.handlers import HandlerDefinition
 from ciphermq.service.metrics import ServiceMetrics
 from ciphermq.service.orm.view_scope import as_in_async_view, as_in_view
@@ -121,4 +123,4 @@ class _NoBroker:
     def ack(self, bits: Bitmap, **_: object) -> None:
         pass
 
-    nack = requeue_later = release = ack
+    nack = requeue_later = release = note_waiting = ack

@@ -11,7 +11,7 @@ from typing import Final
 from ciphermq._common import limits
 from ciphermq.client.database.index_hints import as_filter, first_rows, in_index, in_range
 from ciphermq.client.database.operations import Operation, Sql
-from ciphermq.client.outbox import marks, rejected_messages
+from ciphermq.client.outbox import marks, paused_rows, rejected_messages
 from ciphermq.client.outbox.order import key_order
 from ciphermq.client.outbox.outcomes import EXPIRED_AFTER_SENDING, fail_where, numbers
 from ciphermq.client.outbox.resending import Evidence, Receipts, all_attempts_ms
@@ -29,9 +29,25 @@ than these.
 
 _OWED: Final = in_index("receipts = 1")
 _IS_SENT: Final = as_filter("again_ms > 0")
+_DEFAULTS: Final = Receipts()
 
 
-def routes_to_review(evidence: Mapping[int, Evidence], now_ms: int) -> Operation[list[int]]:
+def _may_probe(reached_ms: int | str, policy: Receipts, now_ms: int) -> str:
+    """Return the condition for the rows of which a silent route's oldest one is the probe.
+
+    These are the rows that no later batch has overtaken. A paused row counts only once it is
+    overdue. Otherwise it would keep a lost row behind it from being probed.
+    """
+    queued = paused_rows.queued_ms(policy)
+    return as_filter(
+        f"CASE WHEN {queued} > sent_ms THEN {queued} >= {reached_ms} AND again_ms <= {now_ms:d}"
+        f" ELSE sent_ms BETWEEN {reached_ms} AND {now_ms:d} END"
+    )
+
+
+def routes_to_review(
+    evidence: Mapping[int, Evidence], now_ms: int, policy: Receipts = _DEFAULTS
+) -> Operation[list[int]]:
     """Return the routes that have overdue or expired rows, which `review` would then change.
 
     One statement checks all routes.
@@ -41,8 +57,8 @@ def routes_to_review(evidence: Mapping[int, Evidence], now_ms: int) -> Operation
         for route, each in evidence.items()
     )
     rows, past = "FROM ciphermq_outbox_waiting WHERE route = its_route", f"BETWEEN 1 AND {now_ms:d}"
-    is_due = as_filter(f"again_ms <= {now_ms:d}")
-    is_not_overtaken = as_filter(f"sent_ms BETWEEN reached_ms AND {now_ms:d}")
+    is_due = as_filter(f"again_ms <= {now_ms:d} AND {paused_rows.queued_ms(policy)} < reached_ms")
+    is_not_overtaken = _may_probe("reached_ms", policy, now_ms)
     found = yield Sql(
         f"WITH RECURSIVE heard (its_route, reached_ms, silent) AS (VALUES {values})"
         f" SELECT its_route FROM heard WHERE (SELECT min(sent_ms) {rows} AND again_ms > 0"
@@ -68,6 +84,8 @@ def review(
     # as lost even if no receipt has arrived. So `reached_ms` is at least 1.
     reached_ms = max(1, evidence.reached_ms)
     lost = f"{sent} AND sent_ms < {reached_ms:d} AND again_ms <= {now_ms:d}"
+    queued = paused_rows.queued_ms(policy)
+    lost += f" AND {queued} < {reached_ms:d}"
     expired: CipherMQError = BatchExpired(EXPIRED_AFTER_SENDING)
     exhausted = NoReceipt(f"no receipt came after {policy.max_attempts} attempts")
     endings = [
@@ -79,8 +97,7 @@ def review(
     if (most := policy.max_attempts) is not None:
         endings.append((f"{lost} AND attempts >= {most:d}", exhausted))
     if evidence.silent:
-        waiting = f"sent_ms >= {reached_ms:d} AND sent_ms <="
-        is_not_overtaken = as_filter(f"{waiting} {now_ms:d}")
+        is_not_overtaken = _may_probe(reached_ms, policy, now_ms)
         rows = yield Sql(
             "SELECT seq, attempts, again_ms FROM ciphermq_outbox_waiting"
             f" WHERE route = {route:d} AND {_OWED} AND {is_not_overtaken}"
@@ -93,7 +110,11 @@ def review(
                 silence = NoReceipt(
                     f"no receipt came while the oldest message was sent {attempts} times"
                 )
-                as_long = f"{sent} AND {waiting} {now_ms - all_attempts_ms(policy):d}"
+                began_ms = now_ms - all_attempts_ms(policy)
+                as_long = (
+                    f"{sent} AND {is_not_overtaken} AND sent_ms <= {began_ms:d}"
+                    f" AND {queued} <= {began_ms:d}"
+                )
                 endings += (f"seq = {seq:d}", exhausted), (as_long, silence)
     failures = []
     for condition, error in endings:
@@ -156,9 +177,11 @@ def reset_future_times(now_ms: int) -> Operation[None]:
     although its receiver may have refused it for being dated in the future.
     """
     future_ms = now_ms + limits.CLOCK_SKEW * 1000
+    is_paused_too_long = yield from paused_rows.too_far_ahead(now_ms)
     yield Sql(
         "UPDATE ciphermq_outbox_waiting SET sent_ms = 0, again_ms = 1"
-        f" WHERE again_ms > 0 AND sent_ms > {future_ms:d} AND sent_ms > due_ms"
+        f" WHERE again_ms > 0 AND (sent_ms > {future_ms:d} AND sent_ms > due_ms"
+        f" OR {is_paused_too_long})"
     )
     yield Sql(
         f"UPDATE ciphermq_outbox_source SET position = {now_ms:d}"

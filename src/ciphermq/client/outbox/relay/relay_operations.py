@@ -40,7 +40,13 @@ from ciphermq._common.telemetry import get_logger
 from ciphermq.client.database.index_hints import and_among
 from ciphermq.client.database.operations import Operation, Sql, for_any, for_rows, query, together
 from ciphermq.client.identity.identity import Identity
-from ciphermq.client.outbox import marks, reader_certificates, rejected_messages, revoked_readers
+from ciphermq.client.outbox import (
+    marks,
+    paused_rows,
+    reader_certificates,
+    rejected_messages,
+    revoked_readers,
+)
 from ciphermq.client.outbox.order import key_holds, key_order
 from ciphermq.client.outbox.outcomes import fail_where, numbers
 from ciphermq.client.outbox.relay import foreign_rows
@@ -267,6 +273,7 @@ class OutboxTables:
             _log.warning("rejected messages are not kept", reason=rejected_messages.NOT_MIGRATED)
         self._restored_ms = yield from self._last_restore()
         yield from self.keys.find_tables()
+        yield from paused_rows.use_settings(self._policy)
         names = [row[0] for row in (yield Sql("SELECT name FROM ciphermq_outbox_sender"))]
         found = yield Sql(
             "SELECT seq, route, count, due_ms, sealed_ms, kept FROM ciphermq_outbox_sealed"

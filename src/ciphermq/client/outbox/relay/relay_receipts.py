@@ -18,7 +18,7 @@ from ciphermq._common.telemetry import get_logger
 from ciphermq.client.connection.backoff import Backoff
 from ciphermq.client.context import ClientContext
 from ciphermq.client.database.operations import Operation
-from ciphermq.client.outbox import outcomes, rejected_messages
+from ciphermq.client.outbox import outcomes, paused_rows, rejected_messages
 from ciphermq.client.outbox.order import key_order
 from ciphermq.client.outbox.relay import overdue
 from ciphermq.client.outbox.relay.relay_operations import OutboxTables, RelayState
@@ -27,7 +27,7 @@ from ciphermq.client.outbox.sqlite.sqlite_store import BULK_PAUSE
 from ciphermq.crypto import receipts
 from ciphermq.crypto.receipts import VerifiedReceipt
 from ciphermq.errors import CipherMQError, ClockWrong, NotFound, ReceiptInvalid
-from ciphermq.protocol import ids
+from ciphermq.protocol import ids, pause_notice
 from ciphermq.protocol.cmq2 import frames
 from ciphermq.protocol.receipt import MAX_RECEIPT
 
@@ -225,36 +225,50 @@ class ReceiptTracker:
 
         The caller's block must commit the operation. The receipts are acked after the block.
         """
-        arrived, keyed, counts = self._arrived.copy(), self.awaited_by_keys.copy(), []
+        arrived, keyed = self._arrived.copy(), self.awaited_by_keys.copy()
+        results: list[tuple[int, bool]] = []
 
         def settle() -> Operation[None]:
-            for receipt, _ in arrived:
-                where = receipt.said.queue, receipt.said.receiver
-                count = yield from outcomes.settle(
-                    receipt,
-                    self._tables.routes,
-                    now_ms(),
-                    keep=self._policy.keep_payloads,
-                    own_routes=self._tables.reader.destinations.get(where, ()),
-                )
-                counts.append(count)
+            for receipt, message in arrived:
+                result = yield from self._save(receipt, message)
+                results.append(result)
             yield from self._release_keys([receipt for receipt, _ in arrived])
 
         yield settle()
         del self._arrived[: len(arrived)], self.awaited_by_keys[: len(keyed)]
-        for ((said, _, _), message), count in zip(arrived, counts, strict=True):
+        for ((said, _, _), message), (reached_ms, is_news) in zip(arrived, results, strict=True):
             message.ack()
             # `reached_ms` is the time up to which the receiver says that it has seen our batches. A
             # time in the future would make all messages sent before that time look lost. So we cap
             # the time at now, and don't use such a receipt as evidence of loss at all if it has
             # settled no message.
-            if said.reached_ms <= now_ms() or count:
+            if reached_ms <= now_ms() or is_news:
                 self._schedule.receipt(
                     (said.queue, said.receiver),
-                    min(said.reached_ms, now_ms()),
-                    settles=bool(count),
+                    min(reached_ms, now_ms()),
+                    settles=is_news,
                     now=self._loop.time(),
                 )
+
+    def _save(self, receipt: VerifiedReceipt, message: Message) -> Operation[tuple[int, bool]]:
+        """Record a receipt or its pause notice. Return its `reached_ms`, and whether it is news."""
+        said = receipt.said
+        routes = self._tables.reader.destinations.get((said.queue, said.receiver), ())
+        if said.ranges != (pause_notice.NO_MESSAGE,):
+            keep = self._policy.keep_payloads
+            count = yield from outcomes.settle(
+                receipt, self._tables.routes, now_ms(), keep=keep, own_routes=routes
+            )
+            return said.reached_ms, bool(count)
+        # Only the batch's signature covers the header. Any client could forward a genuine receipt
+        # with a header of its own, so the same client must have signed both.
+        notice = pause_notice.decode(message.headers.get(pause_notice.HEADER, ""))
+        if notice is None or message.sender != receipt.signer:
+            return 0, False
+        is_news = yield from paused_rows.postpone(
+            notice, said.at_ms, routes, self._policy, now_ms()
+        )
+        return notice.reached_ms, is_news
 
     def _release_keys(self, settled: list[VerifiedReceipt]) -> Operation[None]:
         """Unblock the ordering keys that waited for these receipts.
@@ -310,7 +324,9 @@ class ReceiptTracker:
         if not (evidence := self._evidence(await self._in_thread(read, awaiting), is_blocked)):
             return []
         await self._probe_keys([route for route, each in evidence.items() if each.silent])
-        return list(await self._in_thread(read, overdue.routes_to_review(evidence, now_ms())))
+        return list(
+            await self._in_thread(read, overdue.routes_to_review(evidence, now_ms(), self._policy))
+        )
 
     async def _probe_keys(self, silent: list[int]) -> None:
         is_due = silent and self._tables.keys.has_table and self._loop.time() >= self._probe_at

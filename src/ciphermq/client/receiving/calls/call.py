@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextvars
 import enum
+import math
 import sys
 from collections.abc import Callable, Hashable
 
@@ -117,6 +118,10 @@ class HandlerCall:
     def restart_timeout(self, *, after: float = 0.0) -> None:
         """Start the call's timeout anew: now, or `after` that many seconds."""
         self.timeout_start = clock.source.monotonic() + after
+
+    def stop_timeout(self) -> None:
+        """Keep the call from timing out, until `restart_timeout`."""
+        self.timeout_start = math.inf
 
 
 class CallTable(dict[Hashable, HandlerCall]):

@@ -1,0 +1,94 @@
+"""Postpones the resending of messages that their receiver has paused, or is still handling.
+
+When its pause ends, a message joins the back of its queue. So the relay treats the message as if it
+were sent at that time: `again_ms` becomes the end of the pause plus the row's usual back-off. No
+other column changes, because `due_ms` is authenticated, and `resend` relies on `sent_ms`.
+
+A row is therefore *postponed* if more than its back-off lies between `sent_ms` and `again_ms`. That
+state ends when a relay of any release sends the row again.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from typing import Final
+
+from ciphermq._common import limits
+from ciphermq.client.database.index_hints import and_among
+from ciphermq.client.database.operations import Operation, Sql, for_rows, together
+from ciphermq.client.outbox import marks
+from ciphermq.client.outbox.resending import Receipts, backoff_ms, backoff_sql
+from ciphermq.protocol.pause_notice import PauseNotice
+
+_LONGEST_PAUSE_MS: Final = limits.MAX_REQUEUE_DELAY * 1000
+_CLOCKS_APART_MS: Final = 2 * limits.CLOCK_SKEW * 1000
+
+_POSTPONE: Final = (
+    "UPDATE ciphermq_outbox_waiting SET again_ms = its_again"  # noqa: S608
+    " FROM unnest($1::bigint[], $2::bigint[]) AS t (its_seq, its_again) WHERE seq = its_seq"
+    + and_among("seq", "$1::bigint[]")
+)
+
+
+def queued_ms(policy: Receipts) -> str:
+    """Return SQL for the time at which a sent row has joined its queue, or will after its pause."""
+    return _queued_ms(backoff_ms(policy, 1))
+
+
+def _queued_ms(first_ms: int) -> str:
+    return f"(again_ms - {backoff_sql(first_ms)})"
+
+
+def read_queued_ms() -> Operation[str]:
+    """Return what `queued_ms` does, for a caller that doesn't know the relay's settings."""
+    first_ms = yield from marks.read(marks.RESEND_AFTER)
+    is_valid = isinstance(first_ms, int) and 0 < first_ms <= limits.CA_LIFETIME * 1000
+    return _queued_ms(first_ms) if first_ms and is_valid else "sent_ms"
+
+
+def use_settings(policy: Receipts) -> Operation[None]:
+    """Update the setting that `read_queued_ms` uses, when a relay becomes active."""
+    yield Sql(
+        "UPDATE ciphermq_outbox_source SET position = $2::bigint WHERE source = $1::text",
+        *(marks.RESEND_AFTER, backoff_ms(policy, 1)),
+    )
+
+
+def postpone(
+    notice: PauseNotice, signed_ms: int, routes: Collection[int], policy: Receipts, now_ms: int
+) -> Operation[bool]:
+    """Apply a verified notice to the rows on `routes`, which lead to the notice's receiver.
+
+    Returns whether the notice is news, which explains why other messages have no receipt yet. A
+    punctual retry is no news, or one failing message could keep a lost one from being probed.
+    """
+    # All times come from the signed notice, and none from its arrival. So a broker gains nothing by
+    # replaying a notice.
+    if signed_ms > now_ms + _CLOCKS_APART_MS:
+        return False
+    rows = yield Sql(
+        "SELECT seq, id, route, count, attempts, sent_ms, again_ms FROM ciphermq_outbox_waiting"
+        " WHERE id = ANY ($1::bytea[])",
+        list(notice.until_ms),
+    )
+    changes, is_news = [], False
+    for seq, base, route, count, attempts, sent_ms, again_ms in rows:
+        wait_ms = backoff_ms(policy, max(attempts, 1))
+        until_ms = min(notice.until_ms[base], signed_ms + _LONGEST_PAUSE_MS)
+        earlier_ms = again_ms - wait_ms
+        # An `again_ms` of 1 means that the broker has lost the row. Below that, it isn't sent yet.
+        if route in routes and count == 1 and again_ms > 1 and until_ms > earlier_ms:
+            changes.append((seq, until_ms + wait_ms))
+            is_first = earlier_ms <= sent_ms
+            has_backlog = signed_ms > earlier_ms + backoff_ms(policy, 1) // 2
+            is_news |= is_first or has_backlog or notice.is_busy
+    if changes:
+        yield from together(for_rows(_POSTPONE, changes))
+        yield from marks.store(marks.RESEND_AFTER, backoff_ms(policy, 1))
+    return is_news
+
+
+def too_far_ahead(now_ms: int) -> Operation[str]:
+    """Return the SQL condition for rows that were postponed while the clocks were ahead."""
+    queued = yield from read_queued_ms()
+    return f"{queued} > sent_ms AND {queued} > {now_ms + _LONGEST_PAUSE_MS + _CLOCKS_APART_MS:d}"

@@ -1,0 +1,289 @@
+"""Records the start and the failure of a handler's calls in the database, the log and the metrics.
+
+The module `failure_policy` decides what a failure means, and this module carries that out.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from typing import Any, NamedTuple, cast
+
+from ciphermq._common.telemetry import get_logger
+from ciphermq.client.receiving import settlements
+from ciphermq.client.receiving.calls import handling
+from ciphermq.client.receiving.calls.conflicts import ConflictRetries
+from ciphermq.client.receiving.calls.handling import HandlerFailure
+from ciphermq.client.receiving.inbox_base import InboxBase, refusal
+from ciphermq.client.receiving.messages import Message
+from ciphermq.client.receiving.remote_inbox import RemoteInbox
+from ciphermq.client.receiving.settlements import Disposition, Settlement
+from ciphermq.errors import (
+    BatchError,
+    InboxError,
+    Requeue,
+)
+from ciphermq.service import failure_policy
+from ciphermq.service.attempt_counts import FURTHER_COPY, CrashIsolation, MessageHistory
+from ciphermq.service.calls.handler_message import HandlerMessage
+from ciphermq.service.calls.progress import ProgressReports
+from ciphermq.service.calls.queue_limit import QueueLimit
+from ciphermq.service.claims import table as claim_table
+from ciphermq.service.database import ServiceDatabase, is_unavailable
+from ciphermq.service.failure_policy import Cause, FailedCall
+from ciphermq.service.handlers import HandlerDefinition
+from ciphermq.service.metrics import ServiceMetrics
+
+_log = get_logger("client")
+
+
+class CallSource(NamedTuple):
+    """What all handler calls of one receiver share."""
+
+    inbox: InboxBase
+    max_tries: QueueLimit
+    progress: ProgressReports
+
+
+class CallRecords:
+    """Records one handler's attempts. The methods block, and threads may share this object."""
+
+    def __init__(
+        self,
+        handler: HandlerDefinition,
+        database: ServiceDatabase,
+        metrics: ServiceMetrics,
+        isolation: CrashIsolation,
+        on_error: Callable[[Exception, Message], object],
+    ) -> None:
+        self.on_coroutine: Callable[[], None] = lambda: None
+        """Called, in the call's thread, when a handler that is not an `async def` returns a
+        coroutine, and so turns out to be async.
+        """
+        self.database_failed = False
+        """Whether a call has found the database unavailable, and no call has begun a transaction
+        since.
+        """
+        self._handler = handler
+        self._database = database
+        self._metrics = metrics
+        self._isolation = isolation
+        self._on_error = on_error
+        self._conflicts = ConflictRetries()
+
+    def start(self, source: CallSource, message: Message) -> Settlement | None:
+        """Record that an attempt begins and return None, or return a settlement if the handler must
+        not be called."""
+        database = self._database
+        with self.pausing_in_outages():
+            # We get here for a redelivery, or for a message that its sender has resent. After a
+            # broker has lost its data, senders resend a whole backlog. We want to avoid a database
+            # write for each of those messages. So unless the broker has redelivered the message, we
+            # record this attempt only if earlier attempts are on record.
+            if not (message.redelivered or self.has_attempts(message)):
+                return None
+            history = self._history(message, source.max_tries.recent())
+            instead = database.update_history(history.begin(self._handler.timeout, self._isolation))
+            if instead is None:
+                return None
+            error = None
+            if instead.reason == "timeout":
+                error = TimeoutError(
+                    f"handler `{self._handler.name}` has timed out, or ended with its process"
+                )
+            return self._confirm_rejection(source, message, instead, error)
+
+    def has_attempts(self, message: Message) -> bool:
+        """Return whether anything is on record for the message."""
+        with self.pausing_in_outages():
+            return self._database.update_history(self._history(message).exists())
+
+    def failure(
+        self,
+        source: CallSource,
+        message: HandlerMessage,
+        error: Exception,
+        claim: claim_table.Claim | None = None,
+    ) -> Settlement:
+        """Record a call that has raised `error`, and return the message's settlement. If the
+        failure is not the message's fault, as in an outage, this method may raise instead.
+        """
+        is_late = bool(message.settling.timed_out & message.bits)
+        call = FailedCall(
+            error,
+            has_transaction=self._handler.has_transaction,
+            was_handled=message.was_handled,
+            requested=message.requested_settlement,
+            is_late=is_late,
+            holds_claim=is_late and claim is not None and self._is_held(claim),
+        )
+        cause = failure_policy.cause_of(call)
+        if cause is Cause.UNCERTAIN:
+            diagnosis = _diagnose(source.inbox, error, message)
+            cause = failure_policy.cause_of(call._replace(diagnosis=diagnosis))
+        match cause:
+            case Cause.CONFLICT if retry := self._conflicts.retry(message):
+                self._end_uncounted(message)
+                return retry
+            case Cause.MESSAGE | Cause.CONFLICT:
+                return self._end_counted(source, message, call)
+            case Cause.REFUSED:
+                return refusal(message.origin, message.bits, cast("BatchError", error))
+            case Cause.IS_ASYNC:
+                self.on_coroutine()
+                self._end_uncounted(message)
+                if not call.has_transaction:
+                    return settlements.release()
+                raise Requeue("the handler returns a coroutine, so it is async") from None
+            case Cause.DATABASE_OUTAGE | Cause.OTHER_OUTAGE:
+                self.database_failed |= cause is Cause.DATABASE_OUTAGE
+                if cause is Cause.OTHER_OUTAGE and call.was_handled:
+                    source.progress.handler_paused(message)
+                self._end_uncounted(message)
+                raise Requeue(str(error).partition("\n")[0]) from error
+            case Cause.TIMEOUT:  # the message's next delivery counts the attempt
+                self._log_too_late(message, call)
+            case Cause.ALREADY_DONE:
+                self.forget(message)
+            case _:
+                self._end_uncounted(message)
+        raise error
+
+    def _is_held(self, claim: claim_table.Claim) -> bool:
+        with suppress(InboxError):
+            return self._database.update_history(claim_table.is_held(claim))
+        return False
+
+    def _log_too_late(self, message: Message, call: FailedCall) -> None:
+        if call.was_handled and (call.requested or call.handler_error is not None):
+            _log.warning(
+                "a call has ended after its timeout, so its outcome is ignored",
+                **self.names(message),
+                outcome=call.requested.action.name.lower() if call.requested else "error",
+                exc_info=call.handler_error,
+            )
+
+    def _end_counted(self, source: CallSource, message: Message, call: FailedCall) -> Settlement:
+        """Record a failure that is the message's own, and return the message's settlement."""
+        error, requested = call.handler_error, call.request
+        if error is not None:
+            self._on_error(error, message)
+        max_tries = None
+        if requested.action is Disposition.NACK:
+            if not call.is_late:  # otherwise the timeout has been counted
+                self._metrics.count("failed_attempts", self._handler.queue)
+            max_tries = source.max_tries.now()
+        history = self._history(message, max_tries)
+        is_rejected = False
+        retry: dict[str, float] = {}
+        try:
+            with self.pausing_in_outages():
+                outcome = self._database.update_history(
+                    history.end(requested, is_late=call.is_late)
+                )
+                if requested.action is Disposition.NACK and outcome.delay is not None:
+                    retry["failures"] = history.earlier_failures + 1
+                    retry["retry_in_seconds"] = round(outcome.delay, 1)
+                if call.is_late:
+                    # The timeout has requeued the message. Its next delivery applies the stored
+                    # outcome, and logs a rejection.
+                    return outcome
+                outcome = self._confirm_rejection(source, message, outcome, error)
+                is_rejected = outcome.action is Disposition.REJECT
+                return outcome
+        finally:
+            # If the message was rejected, the log line about that already shows the exception.
+            if error is not None and not is_rejected:
+                # Error trackers report log records of level ERROR. They should get only a message's
+                # first failure, so the retries are logged as warnings.
+                log = _log.warning if history.earlier_failures else _log.error
+                log("a handler failed", **self.names(message), **retry, exc_info=error)
+
+    def _end_uncounted(self, message: Message) -> None:
+        if may_have_history(message):
+            # `start` may have counted this call as an attempt, so undo that. If this write
+            # fails, the count is corrected when the message's next call ends.
+            with suppress(InboxError):
+                self._database.update_history(self._history(message).end(settlements.release()))
+
+    def forget(self, message: Message) -> None:
+        """Delete the attempts of a message that is done."""
+        with suppress(InboxError):  # if this fails, the row is pruned later
+            self._database.update_history(self._history(message).forget())
+
+    def _history(self, message: Message, max_tries: int | None = None) -> MessageHistory:
+        handler, origin = self._handler, message.origin
+        has_key = handler.key is not None
+        # With a `key`, the first copy holds the message's place in the order. And a copy that is
+        # delivered for the first time may be a dead letter that an operator has redriven.
+        may_discard = bool(origin.receipts and origin.count == 1 and origin.redeliveries)
+        return MessageHistory(
+            handler.queue,
+            message,
+            max_tries,
+            handler.backoff,
+            has_key=has_key,
+            may_discard=may_discard and not has_key,
+        )
+
+    def _confirm_rejection(
+        self,
+        source: CallSource,
+        message: Message,
+        outcome: Settlement,
+        error: Exception | None = None,
+    ) -> Settlement:
+        """Return the settlement to apply for a message, which is normally `outcome`.
+
+        If `outcome` is a rejection, first ask the Inbox whether the message is done after all, and
+        return an ack if so. An earlier commit may have succeeded although the database's answer was
+        lost or came too late. Otherwise count and log the rejection.
+        """
+        if outcome.action is not Disposition.REJECT:
+            return outcome
+        if source.inbox.has_done(message):
+            self.forget(message)
+            return settlements.ACK
+        names = self.names(message)
+        if outcome is FURTHER_COPY:
+            _log.warning(
+                "a copy of a rejected message becomes a dead letter too, without a call of "
+                "the handler: `ciphermq dead redrive` has the message handled",
+                **names,
+                exc_info=error,
+            )
+        else:
+            reason = self._metrics.count_rejection(self._handler.queue, outcome.reason)
+            _log.error("a message is rejected", **names, reason=reason, exc_info=error)
+        return outcome
+
+    @contextmanager
+    def pausing_in_outages(self) -> Iterator[None]:
+        """Turn an outage of the database into `Requeue`, which pauses the handler."""
+        try:
+            yield
+        except InboxError as error:
+            if is_unavailable(error):
+                self.database_failed = True
+                raise Requeue(str(error)) from error
+            raise
+
+    def names(self, message: Message) -> dict[str, Any]:
+        """Return the log fields that identify the handler and the message."""
+        names = handling.names_of(message)
+        return {"handler": self._handler.name, "sender": message.sender, **names}
+
+
+def may_have_history(message: Message) -> bool:
+    """Return whether the message may have had earlier attempts, because the broker has redelivered
+    it or its sender has resent it.
+    """
+    carrier = message.origin.carrier
+    return message.redelivered or (carrier is not None and carrier.again)
+
+
+def _diagnose(inbox: InboxBase, error: Exception, message: Message) -> HandlerFailure:
+    """Ask the database whether it has caused a call's error."""
+    if isinstance(inbox, RemoteInbox):
+        return handling.ask_database(inbox, error, message)
+    return HandlerFailure.OUTAGE if is_unavailable(error) else handling.failure_of(error)
