@@ -20,7 +20,7 @@ def path_of(page: str | Path) -> Path:
     """Return the page's file."""
     if isinstance(page, Path):
         return page
-    return DOCS / (f"{page}.md" if "/" in page else f"guides/{page}.md")
+    return DOCS / f"{page}.md"
 
 
 def section(page: str | Path, heading: str | None = None, *, subsections: bool = False) -> str:
