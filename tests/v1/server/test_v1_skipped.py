@@ -53,6 +53,22 @@ async def test_it_gets_a_whole_backlog(v1_rig: V1Rig, monkeypatch: pytest.Monkey
     assert await receiver.silent()
 
 
+async def test_the_ack_of_a_new_message_does_not_hide_older_discarded_ones(
+    v1_rig: V1Rig, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(skipped, "SILENCE", 0.5)
+    monkeypatch.setattr(skipped, "PROMPT", 60.0)
+    receiver = await backlog(v1_rig, IDS)
+    sender = await v1_rig.peer("alice")
+    seen: list[str] = []
+    while len(seen) <= len(IDS):
+        seen.append(await receiver.message())
+        await ack_as_1_4_0(receiver, seen[-1])
+        if len(seen) == 1:
+            await sender.publish("new")
+    assert sorted(seen) == sorted([*IDS, "new"])
+
+
 async def test_one_that_it_can_not_read_keeps_none_back(
     v1_rig: V1Rig, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -275,4 +275,18 @@ class V1ConsumerHandler:
             self, kept.tag, None, requeue=True, reason="passed over", tried=False
         )
         when_done(outcome, ignore_outcome)
+        self._return_credit_early(kept.consumer)
         return kept.number
+
+    def _return_credit_early(self, consumer: int) -> None:
+        """Return the credit of one unacked delivery now, instead of at its ack.
+
+        A redelivery costs no credit, but the engine delivers nothing to a consumer without credit.
+        A receiver that has discarded a whole window of messages would otherwise wait for ever.
+        """
+        for mine in self._held.values():
+            for at, kept in enumerate(mine):
+                if kept.costs and kept.consumer == consumer:
+                    mine[at] = kept._replace(costs=False)
+                    self._context.engine.add_credit(consumer, 1)
+                    return

@@ -47,7 +47,7 @@ class V1SkippedMessages:
         while it waits for an ack's confirmation.
         """
         self._read = 0
-        """The number of the last message that the client has acked, or that was redelivered."""
+        """The number up to which the client has read all messages, or they were redelivered."""
         self._at_risk = 0
         """The number of the last message pushed before the latest confirmation. The receiver may
         have discarded the messages up to this one."""
@@ -75,7 +75,9 @@ class V1SkippedMessages:
             self._reads_all = not self._discards
         elif number is None or number <= self._at_risk:
             self._reads_all = True
-        else:
+        elif self._read >= self._at_risk:
+            # While a sender is running, the receiver can ack a new message after it has discarded
+            # older ones. Those must still be redelivered, so advance only if none are at risk.
             self._read = number
         self._acked_at, self._awaits_confirmation = now, True
         if self._reads_all:
