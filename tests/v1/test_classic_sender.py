@@ -294,6 +294,17 @@ async def test_a_key_that_changes(
     assert len(server.stored) == 3
 
 
+@pytest.mark.parametrize(("before", "after"), [("1.4.0", "1.4"), ("1.5", "1.4.0")])
+async def test_a_saved_key_still_counts_when_the_file_changes_its_generation(
+    deployment: ClassicDeployment, server: Server, tmp_path: Path, before: str, after: str
+) -> None:
+    await Run(deployment, server, tmp_path, before, count=1).program.run()
+    other_key = bindings.crypto_scalarmult_base(bytes(range(1, 33)))
+    server.keys["receiver_1"] = base64.b64encode(other_key).decode()
+    with pytest.raises(PinnedKeyChanged):
+        await Run(deployment, server, tmp_path, after, count=1).program.run()
+
+
 async def test_no_key_at_all(deployment: ClassicDeployment, server: Server, tmp_path: Path) -> None:
     server.keys.clear()
     run = Run(deployment, server, tmp_path, max_retries=1)

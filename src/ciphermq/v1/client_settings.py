@@ -13,7 +13,8 @@ warning. An invalid value is an error that names the file, the key, the value an
 values.
 
 The section ``one_x`` is our addition, and 1.x ignores it. It says which variant of 1.x encryption
-(dialect) the peers use, when that can't be inferred from the file's generation.
+(dialect) the peers use, when that can't be inferred from the file's generation. The section
+also shows that the file was written for our programs, so a sender need not keep the pace of 1.x.
 """
 
 from __future__ import annotations
@@ -216,6 +217,11 @@ class SenderFile(ClientFile):
         return _DEFAULT_PACE[self.generation] if self.sender is None else self.sender
 
     @property
+    def leaves_pace_open(self) -> bool:
+        """Whether the file has no pace of its own. An unchanged file of 1.x implies a pace."""
+        return self.sender is None and "one_x" in self.model_fields_set
+
+    @property
     def declared(self) -> tuple[BindingPart, ...]:
         """The bindings to declare: the list ``bindings``, or the single binding of a 1.4.0 file."""
         if self.bindings or self.queue_name is None or self.routing_key is None:
@@ -232,6 +238,13 @@ class SenderFile(ClientFile):
         queue = f"{receiver}_queue"
         keys = {each.queue_name: each.routing_key for each in self.bindings}
         return keys.get(queue) or self.routing_key or f"{receiver}_key"
+
+    def shared_routing_keys(self) -> dict[str, list[str]]:
+        """Return each routing key that several receivers have, with those receivers."""
+        receivers: dict[str, list[str]] = {}
+        for receiver in dict.fromkeys(self.receiver_client_ids):
+            receivers.setdefault(self.key_for(receiver), []).append(receiver)
+        return {key: names for key, names in receivers.items() if len(names) > 1}
 
 
 def load_client_file(path: Path, kind: type[FileT]) -> tuple[FileT, list[str]]:
@@ -258,7 +271,7 @@ def _parse(path: Path) -> dict[str, Any]:
     except FileNotFoundError:
         raise ConfigError(
             f"{path}: no such file. This is a client of CipherMQ 1.x: name its config.json with "
-            "--config, or write one as docs/guides/sender-and-receiver.md shows. With the "
+            "--config, or write one as docs/start/sender-and-receiver.md shows. With the "
             "identities of `ciphermq dev` or `ciphermq init`, use `ciphermq send` or "
             "`ciphermq receive` instead"
         ) from None

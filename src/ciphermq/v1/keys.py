@@ -136,7 +136,10 @@ class V1Key:
             self._unseal(other, sealed)
         except CryptoError:
             return f"the session key can't be decrypted as {how}: it was not sealed to this key"
-        return f"the session key was sealed as {other}, and {how} is configured for its sender"
+        return (
+            f"the session key was sealed as {other}, and {how} is configured for its sender: give "
+            "the sender and the receiver the same one_x.dialect"
+        )
 
 
 def seal(how: SessionSeal, public_key: bytes, session_key: bytes) -> bytes:

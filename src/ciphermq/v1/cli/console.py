@@ -23,7 +23,17 @@ if TYPE_CHECKING:
     from ciphermq.v1.client_settings import LoggingPart
 
 _PROBLEMS: Final = frozenset(
-    {"ack_failed", "away", "failed", "given_up", "lost", "no_key", "refused", "unexpected"}
+    {
+        "ack_failed",
+        "away",
+        "failed",
+        "given_up",
+        "lost",
+        "no_key",
+        "refused",
+        "unexpected",
+        "window_full",
+    }
 )
 _DETAILS: Final = frozenset({"ack", "confirmed", "declared", "retry", "duplicate"})
 _TEXT: Final = "message"

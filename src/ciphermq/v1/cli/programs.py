@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Annotated, Final, TypeVar
 
 import typer
 
+from ciphermq._common import limits
 from ciphermq.cli.common.loop import run
 from ciphermq.cli.common.options import JsonOption
 from ciphermq.cli.common.values import DurationParser
@@ -20,7 +21,8 @@ from ciphermq.errors import Unfinished, UsageError
 
 if TYPE_CHECKING:
     from ciphermq.v1.cli.console import V1Console
-    from ciphermq.v1.client_settings import ClientFile
+    from ciphermq.v1.client_settings import ClientFile, SenderFile
+    from ciphermq.v1.message import Dialect
     from ciphermq.v1.programs.receiver import V1Receiver
 
     FileT = TypeVar("FileT", bound=ClientFile)
@@ -78,6 +80,9 @@ def sender(
     FILE, it sends the sample messages that the configuration's section `sender` describes. A
     message is retried if the server doesn't acknowledge it. The exit status is 0 only if all
     messages were acknowledged.
+
+    Set `one_x.dialect` in the sender's and the receivers' files. Otherwise the section `sender`
+    also selects the encryption of 1.5, as it does in a file of 1.x.
     """
     from ciphermq.v1.cli.console import V1Console
     from ciphermq.v1.client_settings import SenderFile
@@ -88,16 +93,42 @@ def sender(
     if source is not None and count is not None:
         raise UsageError("--count is the number of sample messages: leave it out to send a FILE")
     file = _load(config, SenderFile, dialect)
+    _warn_of_shared_routing_keys(file, config)
     with _texts_of(source) as texts, V1Console("SENDER", file.logging, as_json=as_json) as console:
         peer = V1Peer.of(file)
         keys = ReceiverKeyFiles(
             config.absolute().parent, file.generation, accept_new=accept_new_keys
         )
         console.say("client", f"Extracted client_id from certificate: {peer.client}")
-        program = V1Sender(
-            file, peer, keys, dialect_of(file, dialect, v1_5=False), console.say, count=count
-        )
+        chosen = dialect_of(file, dialect, v1_5=False)
+        evidence = "the file has no" if file.sender is None else "the file has the"
+        _show_dialect(console, chosen, file, dialect, f"{evidence} section `sender`")
+        program = V1Sender(file, peer, keys, chosen, console.say, count=count)
         run(program.run(texts))
+
+
+def _warn_of_shared_routing_keys(file: SenderFile, config: Path) -> None:
+    for key, receivers in file.shared_routing_keys().items():
+        print(
+            f"ciphermq: warning: {config}: {', '.join(receivers)} share the routing key {key!r}. "
+            "Each also gets the copies for the others, can't open them, and stops after "
+            f"{limits.V1_WINDOW:,} of them. In `bindings`, give each receiver a queue such as "
+            f"{receivers[-1]}_queue with its own routing_key",
+            file=sys.stderr,
+        )
+
+
+def _show_dialect(
+    console: V1Console, chosen: Dialect, file: ClientFile, option: str | None, evidence: str
+) -> None:
+    """Print the dialect, and what has selected it: the `option`, the file, or else `evidence`."""
+    if option is not None:
+        reason = "set by --dialect"
+    elif file.one_x.dialect is not None:
+        reason = "set by one_x.dialect"
+    else:
+        reason = f"one_x.dialect is not set, and {evidence}"
+    console.say("dialect", f"Dialect: {chosen.seal} ({reason})", dialect=chosen.seal, reason=reason)
 
 
 @contextmanager
@@ -181,12 +212,15 @@ def receiver(
         peer = V1Peer.of(file)
         own = find_own_key(base, key)
         console.say("client", f"Extracted client_id from certificate: {peer.client}")
+        chosen = dialect_of(file, dialect, v1_5=own.of_1_5)
+        evidence = "the key is" if own.of_1_5 else "the key is not"
+        _show_dialect(console, chosen, file, dialect, f"{evidence} where 1.5 keeps it")
         with ReceivedFile(output if output is not None else base / RECEIVED) as record:
             program = V1Receiver(
                 file,
                 peer,
                 own.key,
-                dialect_of(file, dialect, v1_5=own.of_1_5),
+                chosen,
                 record,
                 console.say,
                 count=count,

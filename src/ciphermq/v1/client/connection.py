@@ -15,11 +15,13 @@ from ciphermq.transport.address import HostPort, format_address
 from ciphermq.transport.dialler import connect_tcp
 from ciphermq.v1.protocol.codec import encode_command
 from ciphermq.v1.protocol.machine import V1ClientMachine
-from ciphermq.v1.protocol.messages import Command, Reply
+from ciphermq.v1.protocol.messages import Command, FixedReply, Reply
 
 _READ_SIZE: Final = 65_536
 _ENDED: Final = (ssl.SSLEOFError, ssl.SSLZeroReturnError)
 """Kinds of `ssl.SSLError` that only mean that the peer has gone."""
+_PROBE: Final = b"get_public_key\n" * 2
+"""Two commands that lack their argument, and so change nothing at any server."""
 
 
 class V1ClientConnection:
@@ -97,6 +99,25 @@ class V1ClientConnection:
         Raises `WaitTimeout` after `limit` seconds, and otherwise the same errors as `hear`.
         """
         self.say(command)
+        return await self._next_reply(limit)
+
+    async def probe_pipelining(self, limit: float) -> bool:
+        """Return whether the server can take a command before it has answered the previous one.
+
+        The protocol has no greeting that names the server, so we send two commands in one write.
+        The Rust server of 1.x takes one read as one command, and answers ``Unknown command``. Close
+        the connection afterwards, because a reply may still be outstanding.
+        """
+        self._writer.write(_PROBE)
+        try:
+            for _ in _PROBE.splitlines():
+                if await self._next_reply(limit) is not FixedReply.MISSING_CLIENT:
+                    return False
+        except (ConnectionLost, WaitTimeout):
+            return False
+        return True
+
+    async def _next_reply(self, limit: float) -> Reply:
         try:
             async with asyncio.timeout(limit):
                 await self._read()

@@ -56,11 +56,16 @@ class ReceiverKeyFiles:
 
     def __init__(self, base: Path, generation: Generation, *, accept_new: bool) -> None:
         self._directory = base / ("certs" if generation is Generation.V1_4_0 else "keys")
+        self._other_directory = base / ("keys" if generation is Generation.V1_4_0 else "certs")
         self._accept_new = accept_new
 
     def path(self, receiver: str) -> Path:
         """Return the path of the receiver's key file. A valid client id has no path separators."""
-        return self._directory / f"{receiver}_public.key"
+        name = f"{receiver}_public.key"
+        # Adding a section such as `bindings` changes the file's generation, and so the directory.
+        # A key that was saved before must still count, or the server could replace it unnoticed.
+        usual, other = self._directory / name, self._other_directory / name
+        return other if other.exists() and not usual.exists() else usual
 
     def load(self, receiver: str) -> bytes | None:
         """Return the key saved by an earlier run, or None. Raises `IdentityError` for an invalid

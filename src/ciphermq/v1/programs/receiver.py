@@ -24,6 +24,7 @@ from ciphermq.errors import (
     RemoteProtocolError,
     TlsFailed,
     TransportError,
+    WrapRefused,
 )
 from ciphermq.protocol import v1_format
 from ciphermq.protocol.v1_format import PayloadCipher
@@ -113,6 +114,8 @@ class V1Receiver:
         self._acks = _Acks()
         self._subscribed = False
         self._refused: set[str] = set()
+        self._unopened: set[str] = set()
+        """The unopened messages of this connection that no error has counted yet."""
         self._last_message_at = time.monotonic()
         self._stop = asyncio.Event()
         self.received = 0
@@ -170,6 +173,7 @@ class V1Receiver:
         if connection is None:
             return
         self._acks = _Acks()
+        self._unopened.clear()
         try:
             while not self._done:
                 await self._read_replies(connection)
@@ -307,8 +311,26 @@ class V1Receiver:
                     message_id=message.message_id,
                     reason=str(error),
                 )
+            self._count_unopened(message.message_id)
             return None
         return ReceivedMessage(message.message_id, text, time.time())
+
+    def _count_unopened(self, message_id: str) -> None:
+        """Report an error when unopened messages fill the server's window of unacked messages.
+
+        An ack would free the window, but would delete a message that may open once a setting is
+        corrected.
+        """
+        self._unopened.add(message_id)
+        if len(self._unopened) < limits.V1_WINDOW:
+            return
+        self._unopened.clear()
+        self._say(
+            "window_full",
+            f"Error: {limits.V1_WINDOW:,} messages of queue {self._file.queue_name} can't be "
+            "opened, and stay unacknowledged. They fill this receiver's window, so the server may "
+            "deliver no more. Correct what the decryption errors name, and restart the receiver",
+        )
 
     def _open(self, sealed: bytes) -> str:
         message = v1.parse(sealed)
@@ -321,7 +343,18 @@ class V1Receiver:
                     message, receiver=message.receiver, key=self._key, dialect=dialect
                 )
                 return text.decode()
-            except BodyRefused:
+            except WrapRefused as error:
+                if message.receiver == self._peer.client:
+                    raise
+                raise WrapRefused(
+                    f"{error}. The message is for {v1_format.shortened(message.receiver)!r}: give "
+                    "each receiver its own queue_name and routing_key"
+                ) from None
+            except BodyRefused as error:
+                if len(self._ciphers) == 1:
+                    raise BodyRefused(
+                        f"{error} as {cipher}: check that the sender has the same one_x.cipher"
+                    ) from None
                 if cipher is self._ciphers[-1]:
                     raise
             except UnicodeDecodeError as error:

@@ -4,6 +4,12 @@ The sender sends several messages without waiting for their ACKs. If a message g
 bytes are sent again. An attempt counts as failed if the server refuses the message, doesn't answer
 in time, or closes the connection before any ACK. Losing a connection that has delivered an ACK
 doesn't count, so a server may be restarted any number of times.
+
+Sample messages go at the pace that the file sets or implies. If the file leaves the pace open, the
+user's own text goes at *full speed*: without pauses, and with many messages in flight if the server
+can take them. At that speed a queue can fill up, and new messages would take each free place from
+the refused ones. So after a failed attempt the sender sends nothing new, and retries the waiting
+messages one at a time, oldest first.
 """
 
 from __future__ import annotations
@@ -43,6 +49,8 @@ from ciphermq.v1.seal import seal_message
 _UNAVAILABLE: Final = (ConnectFailed, ConnectionLost, WaitTimeout)
 """The errors that occur while a server restarts."""
 _FOR_MESSAGE: Final = " for message "
+_FULL_SPEED_WINDOW: Final = 200
+"""Messages in flight at full speed. They share the server's writes to its disk."""
 
 
 @dataclass(slots=True)
@@ -56,6 +64,8 @@ class V1OutgoingMessage:
     group: int
     """The number of the command that carries the message. In 1.4.0, several messages share one
     command."""
+    position: int = 0
+    """The message's place in the order of the first attempts."""
     attempts: int = 0
     due: float = 0.0
     """When the message may be retried, on the monotonic clock."""
@@ -86,6 +96,11 @@ class V1Sender:
         self._say = say
         self._count = self._pace.num_messages if count is None else count
         self._window = min(self._pace.max_inflight, MAX_V1_COMMANDS)
+        self._batch_size = self._pace.batch_size if file.generation is Generation.V1_4_0 else 1
+        self._full_speed = False
+        self._server_pipelines = False
+        self._failing_keys: set[str] = set()
+        """The routing keys whose latest retry was given up at full speed."""
         self._sealing: dict[str, bytes] = {}
         self._new: Iterator[list[V1OutgoingMessage]] = iter(())
         self._retries: deque[V1OutgoingMessage] = deque()
@@ -109,7 +124,14 @@ class V1Sender:
         not be used.
         """
         begun = time.monotonic()
+        self._full_speed = texts is not None and self._file.leaves_pace_open
         await self._fetch_keys()
+        if self._server_pipelines:
+            self._window = _FULL_SPEED_WINDOW
+        elif self._full_speed:
+            # The Rust server takes one read of at most 4 KiB as one command. A batch may not fit.
+            self._window = 1
+            self._batch_size = 1
         if texts is None:
             await self._send_all(self._messages())
         else:
@@ -179,6 +201,9 @@ class V1Sender:
                 what = "Received a NEW public key" if changed else "Received public key"
                 self._say("key", f"{what} for {receiver}", receiver=receiver, changed=changed)
                 self._sealing[receiver] = key
+            if self._full_speed:
+                timeout = self._pace.ack_timeout_secs
+                self._server_pipelines = await connection.probe_pipelining(timeout)
         finally:
             await connection.close()
 
@@ -270,9 +295,10 @@ class V1Sender:
         self, outgoing: Iterator[V1OutgoingMessage]
     ) -> Iterator[list[V1OutgoingMessage]]:
         """Group the messages into commands: one message each, or up to the batch size in 1.4.0."""
-        most = self._pace.batch_size if self._file.generation is Generation.V1_4_0 else 1
+        most = self._batch_size
         group: list[V1OutgoingMessage] = []
-        for message in outgoing:
+        for position, message in enumerate(outgoing):
+            message.position = position
             if group and (len(group) == most or message.routing_key != group[0].routing_key):
                 yield self._numbered(group)
                 group = []
@@ -339,6 +365,11 @@ class V1Sender:
 
         An empty list means that there is nothing to send until more answers arrive.
         """
+        if self._full_speed and self._retries:
+            return [] if self._in_flight else await self._oldest_retry()
+        if self._full_speed and self._is_retry_in_flight():
+            return []
+        self._failing_keys.clear()
         now = time.monotonic()
         if self._retries and self._retries[0].due <= now:
             return self._numbered([self._retries.popleft()])
@@ -349,9 +380,23 @@ class V1Sender:
             return self._numbered([self._retries.popleft()])
         return []
 
+    def _is_retry_in_flight(self) -> bool:
+        oldest = next(iter(self._in_flight.values()), None)
+        return oldest is not None and oldest.attempts > 0
+
+    async def _oldest_retry(self) -> list[V1OutgoingMessage]:
+        """Wait until the oldest waiting message may be retried, and return it as a group."""
+        message = min(self._retries, key=lambda each: each.position)
+        # A queue that stays full refuses a whole window of messages. They have all waited through
+        # the pauses of the first one, so they don't pause again.
+        if message.routing_key not in self._failing_keys:
+            await asyncio.sleep(max(0.0, message.due - time.monotonic()))
+        self._retries.remove(message)
+        return self._numbered([message])
+
     async def _pace_batches(self, group: list[V1OutgoingMessage]) -> None:
         """Pause for ``batch_delay_ms`` if `group` completes a batch of new messages."""
-        if group[-1].attempts or not self._pace.batch_delay_ms:
+        if self._full_speed or group[-1].attempts or not self._pace.batch_delay_ms:
             return
         if self._file.generation is Generation.V1_4_0 or self._groups % self._pace.batch_size == 0:
             await asyncio.sleep(self._pace.batch_delay_ms / 1000)
@@ -372,6 +417,7 @@ class V1Sender:
                 self._say("unexpected", f"Unexpected ACK for message {reply.message_id}")
                 return
             self._progress = True
+            self._failing_keys.discard(message.routing_key)
             self.acknowledged += 1
             self._say(
                 "acknowledged",
@@ -428,6 +474,7 @@ class V1Sender:
             )
             return
         self.failed.append(message.message_id)
+        self._failing_keys.add(message.routing_key)
         if message.maybe_stored:
             why += " (an attempt got no answer, so the message may be stored)"
         self._say(

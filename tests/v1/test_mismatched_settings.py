@@ -1,0 +1,65 @@
+"""When a sender's and a receiver's files don't fit together, the programs name the setting."""
+
+from __future__ import annotations
+
+import base64
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+from nacl import bindings
+
+from ciphermq._common import limits
+from ciphermq.cli.main import run
+from support.classic import ClassicDeployment
+from support.v1_server import threaded_server, write_config
+from support.waiting import until
+
+pytestmark = pytest.mark.extended
+
+
+@pytest.fixture
+def deployment(tmp_path: Path) -> Iterator[ClassicDeployment]:
+    made = ClassicDeployment(tmp_path)
+    with threaded_server(write_config(made.directory, made.port)):
+        yield made
+        made.close()
+
+
+def send(deployment: ClassicDeployment, count: int, **changes: object) -> None:
+    (lines := deployment.directory / "lines.txt").write_text("an order\n" * count)
+    assert run(["sender", str(lines), "-c", str(deployment.file("1.4.0", "sender", changes))]) == 0
+
+
+def test_a_wrong_dialect_is_named_and_its_messages_open_after_the_correction(
+    deployment: ClassicDeployment, capsys
+) -> None:
+    count = limits.V1_WINDOW + 10
+    receiver = deployment.receiver("1.4")
+    receiver.wait_for("Subscribed to queue")
+    assert "Dialect: ciphermq-1.4" in receiver.output
+    send(deployment, count, sender={"batch_delay_ms": 0, "max_inflight": 200})
+    assert "Dialect: ciphermq-1.5 (one_x.dialect is not set" in capsys.readouterr().out
+    receiver.wait_for("same one_x.dialect")
+    errors = deployment.directory / "1.4/receiver/logs/error.log"
+    until(lambda: "window" in errors.read_text())
+    receiver.stop()
+    assert receiver.output.count("window") == 1
+    deployment.receiver("1.4", one_x={"dialect": "ciphermq-1.5"})
+    until(lambda: len(deployment.received("1.4")) == count)
+
+
+def test_a_wrong_cipher_and_a_shared_routing_key_are_named(
+    deployment: ClassicDeployment, capsys
+) -> None:
+    receiver = deployment.receiver("1.4", one_x={"cipher": "aes-256-gcm"})
+    receiver.wait_for("Subscribed to queue")
+    send(deployment, 1)
+    assert "routing key" not in capsys.readouterr().err
+    receiver.wait_for("same one_x.cipher")
+
+    saved = deployment.directory / "1.4.0/sender/certs/receiver_2_public.key"
+    saved.write_bytes(base64.b64encode(bindings.crypto_scalarmult_base(bytes(range(32)))))
+    send(deployment, 1, receiver_client_ids=["receiver_1", "receiver_2"])
+    assert "receiver_1, receiver_2 share the routing key" in capsys.readouterr().err
+    receiver.wait_for("is for 'receiver_2': give each receiver its own queue_name and routing_key")
