@@ -22,7 +22,9 @@ from support.released import RELEASES, TODAY, environment
 
 FOLDERS = ("tests/service", "tests/testing", "tests/examples", "tests/client", "tests/cli")
 
-REWRITTEN: dict[str, str] = {}
+REWRITTEN: dict[str, str] = {
+    "ciphermq.cli.broker.service": "ciphermq.cli.systemd.service",
+}
 """Today's names of internal modules that have changed too much for git to see them as renamed."""
 
 RENAMED_CONSTANTS: dict[str, str] = {}
