@@ -145,9 +145,13 @@ def status(
     and each receiver that was left out of messages because it is revoked. Messages with the same
     key are sent in order, so one message can hold up the later ones. For the keys that have waited
     longest, the command names that message, and prints the commands that unblock the key.
+
+    On a service's database, the command also counts the jobs that run there or are paused, and
+    lists the first ten of each. It can't see the first attempt of a handler in a transaction.
     """
     import msgspec
 
+    from ciphermq.cli.messages.outbox_jobs import JobSummary, print_jobs
     from ciphermq.client.outbox.base import store_of
     from ciphermq.client.outbox.recovery import lost_messages
     from ciphermq.client.outbox.status import read_backlogs, read_key_backlogs
@@ -161,6 +165,7 @@ def status(
             print_note(f"more than {most_keys} keys have held messages: --keys lists more")
         may_need_retry = any(key.first_status in ("failed", "rejected") for key in keys)
         retryable = _retryable(outbox) if may_need_retry else {}
+        jobs = JobSummary.read(outbox)
         resends = store_of(outbox).read(lost_messages.unfinished())
     for name, since_ms in sorted(resends.items()):
         print_note(
@@ -173,6 +178,7 @@ def status(
     data = msgspec.to_builtins(found) | msgspec.to_builtins(
         {"destinations": backlogs, "keys": keys}
     )
+    data |= {"jobs": msgspec.to_builtins(jobs)} if jobs else {}
     report(said, data, as_json=as_json)
     if as_json:
         return
@@ -201,6 +207,7 @@ def status(
             ("to", "exchange", "queue or key", "messages", "oldest id"),
             ((",".join(to), *rest) for to, *rest in map(msgspec.structs.astuple, backlogs)),
         )
+    print_jobs(jobs)
 
 
 def _retryable(outbox: OutboxBase) -> dict[str, set[str]]:
@@ -350,7 +357,10 @@ def retry(
     ] = False,
     as_json: JsonOption = False,
 ) -> None:
-    """Send failed or rejected messages again, under the same ids.
+    """Send failed or rejected messages again, or run a paused job now.
+
+    The messages keep their ids. A paused job runs only if the service has sent it to itself, and
+    you give its id.
 
     Without --to, a message is sent again to every receiver for which it has failed or was rejected.
     Some messages are stored only once for all their receivers: those for a named queue or an
@@ -360,6 +370,8 @@ def retry(
     the message becomes a dead letter again. To have it handled, run `ciphermq dead redrive`
     afterwards.
     """
+    from ciphermq.cli.messages.outbox_jobs import WHY_NOT_RETRIED, explanations
+
     if (everything or all_rejected) == bool(message_ids):
         raise UsageError("give the ids of messages, or --all or --rejected")
     with _open(database) as outbox:
@@ -373,6 +385,7 @@ def retry(
             rejections = [entry for entry in rejections if to in entry.receivers]
         failed_ids = [each for entry in entries if entry.retryable for each in entry.message_ids]
         rejected_ids = [entry.message_id for entry in rejections]
+        reasons = explanations(outbox, message_ids, WHY_NOT_RETRIED, to)
         count = _retry(outbox, message_ids or failed_ids, message_ids or rejected_ids, routes)
     said = f"{counted(count, 'message')} to be sent again"
     if others := sum(entry.count for entry in entries if not entry.retryable):
@@ -382,6 +395,8 @@ def retry(
     if to is not None:
         asked.update(failed_ids, rejected_ids)
     if (left := len(asked) - count) > 0:
+        for line in reasons:
+            print(line, file=sys.stderr)
         problem = _not_retried(left, database)
         if to is not None:
             problem += f". --to leaves out a copy that {to} shares with other receivers"
@@ -499,7 +514,11 @@ def cancel(
     A message that has reached the broker is not recalled, and even a delayed message goes to the
     broker at once. The command says how many of the messages were already sent. For each rejected
     message, it prints the `ciphermq dead drop` command that you must run next.
+
+    The exception is a job that a service has sent to itself. If the job is paused or delayed, it
+    never runs again. A call that is running is not interrupted, but is not retried.
     """
+    from ciphermq.cli.messages.outbox_jobs import WHY_NOT_STOPPED, explanations
     from ciphermq.client.outbox.base import store_of
     from ciphermq.client.outbox.recovery import lost_messages
     from ciphermq.client.outbox.recovery.cancelling import Cancellation
@@ -508,6 +527,7 @@ def cancel(
         raise UsageError("give the ids of messages, or --all with --to")
     with _open(database) as outbox:
         done = Cancellation(store_of(outbox), to)
+        reasons = explanations(outbox, message_ids, WHY_NOT_STOPPED, to)
         if message_ids:
             left = len(set(message_ids)) - done.cancel(message_ids, with_held=with_held)
             unfinished = _not_found(left, to)
@@ -532,6 +552,8 @@ def cancel(
                 f"cancelled: {printable(_hints(database).resend(name, partly_resent[name]))}",
                 file=sys.stderr,
             )
+    for line in reasons:
+        print(line, file=sys.stderr)
     for line in after_cancel(done.sent_copies):
         print(printable(line), file=sys.stderr if as_json else sys.stdout)
     if unfinished:

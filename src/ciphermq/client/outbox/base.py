@@ -138,6 +138,10 @@ class OutboxBase:
         failed payloads, so nothing can be retried. A message with a `key` keeps its place in that
         key's order.
 
+        In a service's database, this method also ends the pause of a job that the service has sent
+        to itself, so that the job runs now. If its handler has a `key`, the job doesn't count in
+        the result, and runs early only if its worker restarts.
+
         Args:
             *message_ids: What `add` has returned, or `FailedMessages.message_ids`.
 
@@ -280,6 +284,9 @@ class OutboxBase:
         warning, and the message's `FailedMessages.detail` says so. A cancelled message no longer
         blocks later messages with its `key`.
 
+        The exception is a job that a service has sent to itself. If the job is paused or delayed,
+        it never runs again. A call that is running is not interrupted, but is not retried.
+
         Args:
             *message_ids: What `add` has returned.
 
@@ -291,7 +298,7 @@ class OutboxBase:
             StoreError: The Outbox can't be written.
         """
         asked = outcomes.by_row(message_ids)
-        count, sent, _ = self._store.write(outcomes.cancel(asked, self._store.now_ms()))
+        count, sent, *_ = self._store.write(outcomes.cancel(asked, self._store.now_ms()))
         if sent:
             _log.warning("cancelled messages were sent, and may still arrive", messages=sent)
         return count

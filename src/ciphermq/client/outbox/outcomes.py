@@ -19,6 +19,7 @@ from ciphermq._common.telemetry import get_logger
 from ciphermq.client.database.index_hints import and_among, in_range
 from ciphermq.client.database.operations import Operation, Rows, Sql, for_any, for_rows, together
 from ciphermq.client.outbox import marks, rejected_messages, revoked_readers
+from ciphermq.client.outbox.jobs import OwnJobs
 from ciphermq.client.outbox.order import key_holds, key_order
 from ciphermq.client.outbox.resending import (
     Destination,
@@ -295,13 +296,14 @@ def by_row(message_ids: Iterable[str]) -> dict[bytes, Bitmap]:
 def retry(
     asked: Iterable[tuple[bytes, Bitmap]], now_ms: int, routes: Container[int] | None = None
 ) -> Operation[int]:
-    """Put failed messages back for sending, as `Outbox.retry` describes. Return their number.
+    """Resend failed messages and paused jobs, as `Outbox.retry` describes. Return their number.
 
     A message has a separate copy for each route (destination). With `routes`, only the copies on
     those routes are put back.
     """
     yield Sql(LOCK)
     retryable, retried = (yield from failed_payloads.retryable(now_ms)), 0
+    own_jobs = yield from OwnJobs.find()
     restored = []
     for base, wanted in asked:
         rows = yield Sql(
@@ -318,6 +320,7 @@ def retry(
                 restored.append((base, route))
                 left.of_failed(seq, base, _bits(failed_bits) & ~bits)
         yield from left.store()
+        found |= yield from own_jobs.run_now(base, wanted, now_ms, routes)
         retried += found.bit_count()
     yield from recovered.note(restored)
     yield from key_order.put_back(restored)
@@ -347,7 +350,10 @@ class CancelledMessages(NamedTuple):
 
     messages: int
     already_sent: int
+    """How many of the messages were sent, and may still be handled."""
     by_route: Counter[int]
+    stopped: set[tuple[str, str]]
+    """The id and the queue of each job that the broker may have, but that no worker will run."""
 
 
 def cancel(
@@ -370,6 +376,8 @@ def cancel(
     rejected: defaultdict[bytes, Rows] = defaultdict(list)
     for each in rejections:
         rejected[each.base].append((_REJECTED, 0, each.route, 0, each.stored_bits, True))
+    own_jobs = yield from OwnJobs.find()
+    stopped_jobs: set[tuple[str, str]] = set()
     cancelled = sent = 0
     for base, wanted in asked.items():
         rows = yield Sql(
@@ -381,11 +389,20 @@ def cancel(
             base,
         )
         copies = [row for row in rows if routes is None or row[2] in routes] + rejected[base]
-        found, found_sent = yield from _cancel_copies(base, wanted, copies, by_route, now_ms)
+        stopped: defaultdict[int, Bitmap] = defaultdict(int)
+        for kind, _, route, _, unsettled, was_sent in copies:
+            if kind == _WAITING or (kind == _FAILED and was_sent):
+                bits = yield from own_jobs.stop(base, route, wanted & _bits(unsettled), now_ms)
+                stopped[route] |= bits
+                for index in bitmap.indices(bits):
+                    stopped_jobs.add((ids.message_id(base, index), own_jobs.queues[route]))
+        found, found_sent = yield from _cancel_copies(
+            base, wanted, copies, by_route, now_ms, stopped=stopped
+        )
         cancelled += found.bit_count()
         sent += found_sent.bit_count()
     yield from key_order.given_up(asked)
-    return CancelledMessages(cancelled, sent, by_route)
+    return CancelledMessages(cancelled, sent, by_route, stopped_jobs)
 
 
 _WAITING, _FAILED, _HOLD, _REJECTED = range(4)
@@ -396,11 +413,18 @@ only blocks an ordering key.
 
 
 def _cancel_copies(
-    base: bytes, wanted: Bitmap, rows: Rows, by_route: Counter[int], now_ms: int
+    base: bytes,
+    wanted: Bitmap,
+    rows: Rows,
+    by_route: Counter[int],
+    now_ms: int,
+    *,
+    stopped: Mapping[int, Bitmap],
 ) -> Operation[tuple[Bitmap, Bitmap]]:
     """Cancel the `wanted` messages of the row id `base`, in each of the `rows` that has them.
 
     Returns two bitmaps: the messages that were found, and those of them that were already sent.
+    The second bitmap leaves out the jobs that are `stopped` on their route.
     """
     found = found_sent = 0
     seen: defaultdict[int, Bitmap] = defaultdict(int)
@@ -418,14 +442,15 @@ def _cancel_copies(
         if bits := bits & ~seen[route]:
             seen[route] |= bits
             found |= bits
-            found_sent |= bits if was_sent else 0
+            may_arrive = bits & ~stopped.get(route, 0) if was_sent else 0
+            found_sent |= may_arrive
             by_route[route] += bits.bit_count()
             yield Sql(
                 "INSERT INTO ciphermq_outbox_failed"
                 " (route, count, code, detail, at_ms, id, bits) VALUES ($1::bigint, $2::bigint,"
                 " 'cancelled', $6::text, $3::bigint, $4::bytea, $5::bytea)",
                 *(route, bits.bit_count(), now_ms, base, _encoded_bits(bits)),
-                _CANCELLED_LATE if was_sent else _CANCELLED,
+                _CANCELLED_LATE if may_arrive else _CANCELLED,
             )
     yield from left.store(key_holds.deleting(holds))
     return found, found_sent

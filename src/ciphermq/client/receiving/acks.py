@@ -737,6 +737,10 @@ class DeliveryInfo(msgspec.Struct, frozen=True, omit_defaults=True):
     """The sequence number of the batch's first message in the sender's `stream`, or 0 if the
     messages are not numbered.
     """
+    may_be_cancelled: bool = False
+    """Whether this client has sent the batch to itself with a delay, during which an operator may
+    have cancelled its messages.
+    """
     carrier: Carrier | None = None
     sighting: Sighting | None = None
     """The data that the check for missing messages needs about this batch, or None if the batch's

@@ -163,6 +163,11 @@ class Sealer:
         self.last_record = key_cache.last_record
 
     @property
+    def name(self) -> str:
+        """The id of the client that signs the batches."""
+        return self._context.name
+
+    @property
     def numbers(self) -> bool:
         """Whether this client numbers its messages, so that receivers notice missing ones."""
         return numbers_messages(self._context.identity)

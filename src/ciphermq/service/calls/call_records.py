@@ -276,10 +276,11 @@ class CallRecords:
 
 def may_have_history(message: Message) -> bool:
     """Return whether the message may have had earlier attempts, because the broker has redelivered
-    it or its sender has resent it.
+    it or its sender has resent it, or may have been cancelled during its delay.
     """
-    carrier = message.origin.carrier
-    return message.redelivered or (carrier is not None and carrier.again)
+    origin = message.origin
+    is_resent = origin.carrier is not None and origin.carrier.again
+    return message.redelivered or is_resent or origin.may_be_cancelled
 
 
 def _diagnose(inbox: InboxBase, error: Exception, message: Message) -> HandlerFailure:

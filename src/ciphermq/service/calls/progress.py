@@ -36,8 +36,8 @@ class ProgressReports:
     def __init__(self, scheduler: HandlerScheduler, notify: Callable[..., None]) -> None:
         """Create the reporter. `notify` is `ReceiptSender.note_pause`."""
         self._calls = scheduler.calls
-        self._in_flight = scheduler._buffer.in_flight  # noqa: SLF001
-        self._gaps = scheduler._buffer.gaps  # noqa: SLF001
+        self._in_flight = scheduler.in_flight
+        self._gaps = scheduler.gaps
         self._notify = notify
         self._running: dict[HandlerCall, float] = {}
         """When each running call gets its next notice."""

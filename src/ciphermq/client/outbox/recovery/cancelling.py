@@ -134,12 +134,17 @@ class Cancellation:
 
     def _cancel(self, asked: Mapping[bytes, Bitmap]) -> int:
         before = self.messages
+        stopped: set[tuple[str, str]] = set()
         routes = None if self._to is None else self._own
         for some in key_order.pages(list(asked.items())):
             done = self._write(outcomes.cancel(dict(some), self._store.now_ms(), routes))
             self.messages += done.messages
             self.already_sent += done.already_sent
             self._by_route += done.by_route
+            stopped |= done.stopped
+        self.sent_copies = [
+            each for each in self.sent_copies if (each.message_id, each.queue) not in stopped
+        ]
         return self.messages - before
 
 

@@ -15,6 +15,7 @@ import msgspec
 
 from ciphermq.client.database.operations import Operation, Sql
 from ciphermq.client.outbox import marks
+from ciphermq.client.outbox.jobs import OwnJobs
 from ciphermq.client.outbox.order import key_holds, key_order
 from ciphermq.client.outbox.outcomes import LOCK, no_message_for, numbers
 from ciphermq.client.outbox.retained import kept_payloads
@@ -325,6 +326,8 @@ def _restore(
         waiting[base, route] |= int.from_bytes(unsettled, "little")
     new = {row.seq: bits for row in rows if (bits := row.bits & ~waiting[row.base, row.route])}
     deleted = new.keys() - (yield from kept_payloads.restore(new))
+    own_jobs = yield from OwnJobs.find()
+    yield from own_jobs.allow_again((row.base, row.route) for row in rows)
     yield from key_holds.restore({row.seq: row.base for row in rows})
     entries = [(row.base, row.route) for row in rows if row.seq in new or not staged]
     yield from key_order.put_back(entries, staged=staged)

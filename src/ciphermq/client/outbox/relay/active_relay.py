@@ -730,6 +730,10 @@ async def seal_rows(
     if not waiting.encrypted:  # the messages of unencrypted rows get their ids from the batch
         runs = [Run(b"", waiting.messages, stream.next)]
     _, receipts, again = rows[0].kind
+    # A service's job can be cancelled during its delay. A service of any release looks a resent
+    # message up in its database before it calls the handler, so we mark such a job as resent.
+    if receipts and waiting.due_ms and route.to == (sealer.name,):
+        again = True
     numbering = Numbering(
         stream.id, tuple(runs), stream.confirmed, token if receipts else "", again
     )

@@ -13,7 +13,7 @@ from typing import Any, Final, NoReturn, TypeVar
 from ciphermq._common import disk
 from ciphermq.client.database.index_hints import without_hints
 from ciphermq.client.database.operations import PARAMETER, JoinedSql, Operation, Rows, Sql, perform
-from ciphermq.client.outbox import marks, polling, rejected_messages
+from ciphermq.client.outbox import jobs, marks, polling, rejected_messages
 from ciphermq.client.outbox.order import key_order
 from ciphermq.client.outbox.retained import failed_payloads, kept_payloads
 from ciphermq.client.sending.sealing import Route
@@ -193,6 +193,9 @@ schema version.
 """
 
 _FOUND_TABLES: Final = {
+    jobs.FIND_ATTEMPTS: jobs.ATTEMPTS,
+    jobs.FIND_WRITABLE_ATTEMPTS: jobs.ATTEMPTS,
+    jobs.FIND_CLAIMS: jobs.CLAIMS,
     key_order.FIND_TABLE: key_order.TABLE,
     key_order.FIND_USABLE_TABLE: key_order.TABLE,
     failed_payloads.FIND_USABLE_TABLE: failed_payloads.TABLE,

@@ -17,7 +17,8 @@ from ciphermq.client.receiving.receive_loop import ReceiveLoop
 
 def may_share(message: Message) -> bool:
     """Return whether a message may share its transaction with other messages."""
-    return is_first_delivery(message.origin) and not message.settling.unshared & message.bits
+    is_new = is_first_delivery(message.origin) and not message.origin.may_be_cancelled
+    return is_new and not message.settling.unshared & message.bits
 
 
 class MessagePicker(Protocol):

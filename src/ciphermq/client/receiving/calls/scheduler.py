@@ -77,6 +77,8 @@ class HandlerScheduler:
         self.calls = CallTable(options.concurrency)
         self.timeout = options.timeout
         self.is_keyed = options.key is not None
+        self.in_flight = loop.buffer.in_flight
+        self.gaps = loop.buffer.gaps
         self._loop = loop
         self._source = loop.source
         self._buffer = loop.buffer

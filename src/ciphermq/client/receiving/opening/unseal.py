@@ -356,11 +356,15 @@ def _arrival(opened: OpenedBatch, delivery: BrokerDelivery, queue: str) -> Unsea
         receiver=_receiver(opened, queue),
     )
     if numbering is not None:
+        # Messages with receipts lack sequence numbers only if they are delayed or can expire. A
+        # relay marks delayed jobs as resent, but 2.0.0b6 did not, and its jobs may wait for a year.
+        is_delayed = bool(numbering.receipts) and not (numbering.runs[0].first or header.expires_ms)
         origin = msgspec.structs.replace(
             origin,
             receipts=numbering.receipts,
             stream=numbering.stream,
             first=numbering.runs[0].first,
+            may_be_cancelled=is_delayed and origin.sender == origin.receiver,
         )
     return UnsealedBatch(opened.messages, origin, delivery.live, delivery, numbering)
 

@@ -1,0 +1,83 @@
+"""What ``ciphermq outbox`` says about a service's running and paused jobs."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any, Final
+
+import msgspec
+
+from ciphermq.cli.common.output import print_table
+from ciphermq.client.outbox import jobs, outcomes
+from ciphermq.client.outbox.base import OutboxBase, store_of
+from ciphermq.client.outbox.jobs import Job, Obstacle
+from ciphermq.crypto.pki import dates
+
+_LISTED: Final = 10
+"""How many running jobs `status` lists, and how many paused ones."""
+
+_NOT_OWN: Final = (
+    "is handled here, but is not in this Outbox. Only a job that a service has sent to itself, "
+    "with receipts, can be {}"
+)
+WHY_NOT_RETRIED: Final = {
+    Obstacle.RUNNING: "is running now, or its worker has just died. It is retried if it fails",
+    Obstacle.HAS_KEY: "waits inside its worker, because its handler has a `key`. To run it now, "
+    "restart that worker",
+    Obstacle.DELAYED: "was sent with a delay, which can't be shortened. Cancel it, and send "
+    "another",
+    Obstacle.OTHER_RECEIVER: "was sent to another service or a group. If it is paused there, this "
+    "command can't end the pause",
+    Obstacle.NOT_IN_OUTBOX: _NOT_OWN.format("run early"),
+}
+WHY_NOT_STOPPED: Final = {
+    Obstacle.RUNNING: "is running, and its call can't be interrupted. If the call succeeds, the "
+    "job is done. Otherwise it is not retried",
+    Obstacle.HAS_KEY: "won't run again. But its handler has a `key`, so that key's later jobs wait "
+    "until the pause ends, or until you restart the worker",
+    Obstacle.OTHER_RECEIVER: "was sent to another service or a group, which doesn't learn of the "
+    "cancellation, and still handles and retries it",
+    Obstacle.NOT_IN_OUTBOX: _NOT_OWN.format("stopped"),
+}
+
+
+def explanations(
+    outbox: OutboxBase, message_ids: list[str] | None, texts: Mapping[Obstacle, str], to: str | None
+) -> list[str]:
+    """Return a line for each message on which a command won't have its full effect."""
+    if not message_ids:
+        return []
+    store = store_of(outbox)
+    found = store.read(jobs.obstacles(outcomes.by_row(message_ids), store.now_ms(), to))
+    return [f"{each} {texts[obstacle]}" for each, obstacle in found.items() if obstacle in texts]
+
+
+class JobSummary(msgspec.Struct, frozen=True):
+    """How many jobs run and how many are paused, with the first few of each."""
+
+    running: int
+    paused: int
+    first: list[Job]
+
+    @classmethod
+    def read(cls, outbox: OutboxBase) -> JobSummary | None:
+        """Return the summary, or None if no service uses the Outbox's database."""
+        store = store_of(outbox)
+        found = store.read(jobs.read_jobs(store.now_ms()))
+        if found is None:
+            return None
+        running = [job for job in found if job.due_ms is None]
+        paused = found[len(running) :]
+        return cls(len(running), len(paused), running[:_LISTED] + paused[:_LISTED])
+
+
+def print_jobs(summary: JobSummary | None) -> None:
+    """Print the summary, unless there are no jobs."""
+    if summary is not None and summary.first:
+        print(f"jobs of this service: {summary.running:,} running, {summary.paused:,} paused")
+        print_table(("id", "from", "queue", "attempts", "next attempt"), map(_row, summary.first))
+
+
+def _row(job: Job) -> tuple[Any, ...]:
+    due = "running" if job.due_ms is None else dates.to_text(job.due_ms)
+    return job.message_id, job.sender, job.queue, job.attempts, due

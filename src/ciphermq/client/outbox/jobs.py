@@ -1,0 +1,258 @@
+"""Shows, runs and cancels the waiting jobs of the service whose database has this Outbox.
+
+A job waits at the broker, where nobody can recall it. But a worker reads the job's row of attempts
+before each retry, and before it runs a delayed job. If a service has sent a job to itself, one
+transaction can change both that row and the Outbox.
+"""
+
+from __future__ import annotations
+
+import enum
+from collections.abc import Container, Iterable, Iterator, Mapping
+from typing import Final, NamedTuple
+
+import msgspec
+
+from ciphermq._common import limits
+from ciphermq.client.database import attempt_rows
+from ciphermq.client.database.attempt_rows import AttemptRow
+from ciphermq.client.database.operations import Operation, Sql
+from ciphermq.protocol import bitmap, ids
+from ciphermq.protocol.bitmap import Bitmap
+
+# ruff: noqa: S608 - only constants are put into statements
+
+ATTEMPTS: Final = "ciphermq_service_attempts"
+CLAIMS: Final = "ciphermq_claims"
+
+
+def _find_table(name: str, *rights: str) -> str:
+    checks = (f"has_table_privilege(to_regclass('{name}'), '{right}')" for right in rights)
+    return f"SELECT 1 WHERE {' AND '.join(checks)}"
+
+
+FIND_CLAIMS: Final = _find_table(CLAIMS, "SELECT")
+FIND_ATTEMPTS: Final = _find_table(ATTEMPTS, "SELECT")
+FIND_WRITABLE_ATTEMPTS: Final = _find_table(ATTEMPTS, "SELECT", "INSERT", "UPDATE", "DELETE")
+"""These queries are for PostgreSQL, and `sqlite_tables` replaces them with SQLite's."""
+
+
+# --- showing ------------------------------------------------------------------------------------
+
+
+class Job(msgspec.Struct, frozen=True):
+    """A message that a service is handling, or that waits for its next attempt."""
+
+    message_id: str
+    queue: str
+    sender: str
+    attempts: int
+    """The attempts so far, including one that is running."""
+    due_ms: int | None = None
+    """When the next attempt is due, or None if the job is running."""
+    has_key: bool = False
+
+
+def read_jobs(now_ms: int) -> Operation[list[Job] | None]:
+    """Return the running jobs and then the paused ones, or None if no service uses the database.
+
+    A first attempt in a transaction is missing, because it writes nothing before its commit.
+    """
+    if not (yield Sql(FIND_ATTEMPTS)):
+        return None
+    found: dict[str, Job] = {}
+    if (yield Sql(FIND_CLAIMS)):
+        claims = yield Sql(f"SELECT message FROM {CLAIMS} WHERE expires_ms > $1::bigint", now_ms)
+        found = {name: _job(name, AttemptRow(unfinished=1)) for (name,) in claims}
+    # A message that expires or is purged leaves its row behind, so old rows don't count.
+    rows = yield Sql(
+        f"SELECT message, {attempt_rows.COLUMNS} FROM {ATTEMPTS}"
+        " WHERE rejected = 0 AND last_copy <> '' AND at_ms > $1::bigint",
+        now_ms - limits.DAY * 1000,
+    )
+    for key, *columns in rows:
+        name, row = key.rpartition(" ")[0], AttemptRow(*columns)
+        if row.at_ms > now_ms or not row.is_waiting:
+            found[name] = _job(name, row)
+    return sorted(found.values(), key=lambda job: (job.due_ms or 0, job.message_id))
+
+
+def _job(name: str, row: AttemptRow) -> Job:
+    queue, sender, message_id = name.rsplit(" ", 2)
+    due_ms = row.at_ms if row.is_waiting else None
+    has_key = attempt_rows.KEYED in row.flags
+    return Job(message_id, queue, sender, row.failures + row.unfinished, due_ms, has_key)
+
+
+# --- running and cancelling ---------------------------------------------------------------------
+
+
+class _SentRow(NamedTuple):
+    """The columns of an Outbox's row that matter for its jobs."""
+
+    seq: int
+    route: int
+    messages: int
+    due_ms: int
+    attempts: int
+    unsettled: bytes
+
+    @property
+    def bits(self) -> Bitmap:
+        return int.from_bytes(self.unsettled, "little")
+
+
+def _rows_of(base: bytes) -> Operation[list[_SentRow]]:
+    rows = yield Sql(
+        "SELECT seq, route, count, due_ms, attempts, unsettled FROM ciphermq_outbox_waiting"
+        " WHERE id = $1::bytea AND receipts > 0",
+        base,
+    )
+    return [_SentRow(*row) for row in rows]
+
+
+class OwnJobs(NamedTuple):
+    """Changes the jobs that a service has sent to itself. The caller holds the relay's lock."""
+
+    sender: str
+    queues: dict[int, str]
+    """The queue of each route that leads only to the service itself."""
+
+    @classmethod
+    def find(cls) -> Operation[OwnJobs]:
+        """Look up the service's routes to itself. Any other Outbox has none."""
+        if not (yield Sql(FIND_WRITABLE_ATTEMPTS)):
+            return cls("", {})
+        rows = yield Sql(
+            "SELECT name, id, routing_key FROM ciphermq_outbox_route"
+            " JOIN ciphermq_outbox_sender ON name = receivers WHERE exchange = ''"
+        )
+        queues = {route: queue or name for name, route, queue in rows}
+        return cls(rows[0][0] if rows else "", queues)
+
+    def run_now(
+        self, base: bytes, wanted: Bitmap, now_ms: int, routes: Container[int] | None
+    ) -> Operation[Bitmap]:
+        """End the pauses of the `wanted` jobs with the row id `base`. Return those that will run.
+
+        The broker holds its copy back until the pause's original end, so the job is sent again.
+        """
+        found = 0
+        for sent in (yield from _rows_of(base)) if self.queues else ():
+            if sent.route not in self.queues or (routes is not None and sent.route not in routes):
+                continue
+            for bit, key in self._keys(base, sent.route, wanted & sent.bits, sent.messages):
+                if (yield from _end_pause(key, now_ms)):
+                    found |= bit
+                    yield Sql(
+                        "UPDATE ciphermq_outbox_waiting SET again_ms = 0"
+                        " WHERE seq = $1::bigint AND again_ms > 0",
+                        sent.seq,
+                    )
+        return found
+
+    def stop(self, base: bytes, route: int, bits: Bitmap, now_ms: int) -> Operation[Bitmap]:
+        """Forbid any further attempt of these jobs, before their row leaves the Outbox.
+
+        Returns the jobs that are certainly stopped: the paused and the delayed ones. Any other job
+        may be running, or about to get its first attempt, before which a worker reads nothing.
+        """
+        if route not in self.queues:
+            return 0
+        sent = next((each for each in (yield from _rows_of(base)) if each.route == route), None)
+        is_delayed = sent is not None and sent.due_ms > now_ms
+        # A delayed row that is not sent yet may be in the batch that the relay is sealing now.
+        if sent is not None and not (sent.attempts or is_delayed):
+            return 0
+        # Rows are pruned by their `at_ms`, and this one must outlast the longest delay.
+        kept_ms = now_ms + limits.MAX_DELAY * 1000
+        cancelled = AttemptRow(rejected=1, last_copy=attempt_rows.CANCELLED, at_ms=kept_ms)
+        stopped = 0
+        for bit, key in self._keys(base, route, bits, 1 if sent is None else sent.messages):
+            row = yield from attempt_rows.lock(key, now_ms)
+            if not row.rejected:
+                yield from attempt_rows.store(key, cancelled)
+                stopped |= bit if is_delayed or row.is_waiting else 0
+        return stopped
+
+    def allow_again(self, entries: Iterable[tuple[bytes, int]]) -> Operation[None]:
+        """Undo `stop` for the rows, each an id and a route, that `resend` has put back."""
+        for base in dict.fromkeys(base for base, route in entries if route in self.queues):
+            for sent in (yield from _rows_of(base)):
+                bits = sent.bits if sent.route in self.queues else 0
+                for _, key in self._keys(base, sent.route, bits, sent.messages):
+                    row = yield from attempt_rows.read(key)
+                    if row is not None and row.is_cancelled:
+                        yield from attempt_rows.delete(key)
+
+    def _keys(
+        self, base: bytes, route: int, bits: Bitmap, count: int
+    ) -> Iterator[tuple[Bitmap, str]]:
+        """Yield each message's bit, and the key of its row of attempts."""
+        digest = count.to_bytes(8, "big")  # as `runs.split` makes it
+        for index in bitmap.indices(bits):
+            message_id = ids.message_id(base, index)
+            key = attempt_rows.key_of(self.queues[route], self.sender, message_id, digest)
+            yield 1 << index, key
+
+
+def _end_pause(key: str, now_ms: int) -> Operation[bool]:
+    """Make a waiting job due, and return whether a new copy of it would be handled."""
+    if (yield from attempt_rows.read(key)) is None:
+        return False
+    row = yield from attempt_rows.lock(key, now_ms)
+    if row.is_waiting:
+        # The worker's clock may be behind ours.
+        yield from attempt_rows.store(key, row._replace(at_ms=now_ms - limits.CLOCK_SKEW * 1000))
+    return row.is_waiting and attempt_rows.KEYED not in row.flags
+
+
+# --- what can't be done -------------------------------------------------------------------------
+
+
+class Obstacle(enum.Enum):
+    """Why `retry` or `cancel` may not have its full effect on a message."""
+
+    RUNNING = enum.auto()
+    HAS_KEY = enum.auto()
+    DELAYED = enum.auto()
+    OTHER_RECEIVER = enum.auto()
+    NOT_IN_OUTBOX = enum.auto()
+    """The job waits or runs here, but another client has sent it, or it asks for no receipt."""
+
+
+def obstacles(
+    asked: Mapping[bytes, Bitmap], now_ms: int, to: str | None
+) -> Operation[dict[str, Obstacle]]:
+    """Return the obstacle of each of the `asked` messages that has one, by the message's id.
+
+    `to` is the only receiver whose copies count, or None for all.
+    """
+    listed = yield from read_jobs(now_ms)
+    if listed is None:
+        return {}
+    jobs = {job.message_id: job for job in listed}
+    own = yield from OwnJobs.find()
+    routes = yield Sql("SELECT id, receivers FROM ciphermq_outbox_route")
+    chosen = {route for route, receivers in routes if to in (None, receivers)}
+    found = {}
+    for base, bits in asked.items():
+        rows = [row for row in (yield from _rows_of(base)) if row.route in chosen]
+        for index in bitmap.indices(bits):
+            message_id = ids.message_id(base, index)
+            sent = [row for row in rows if row.bits >> index & 1 and row.attempts]
+            if obstacle := _obstacle(jobs.get(message_id), sent, own, now_ms):
+                found[message_id] = obstacle
+    return found
+
+
+def _obstacle(job: Job | None, sent: list[_SentRow], own: OwnJobs, now_ms: int) -> Obstacle | None:
+    if not sent:
+        return None if job is None else Obstacle.NOT_IN_OUTBOX
+    if not any(row.route in own.queues for row in sent):
+        return Obstacle.OTHER_RECEIVER
+    if job is None:
+        return Obstacle.DELAYED if sent[0].due_ms > now_ms else None
+    if job.due_ms is None:
+        return Obstacle.RUNNING
+    return Obstacle.HAS_KEY if job.has_key else None
