@@ -27,6 +27,13 @@ INTENDED: dict[str, list[str]] = {
 """By reason, the names of tests, with their file if another test has the same name. `*` stands for
 any text. A release empties this list."""
 
+MAY_PASS: dict[str, list[str]] = {
+    "a service discards a failing message's older copies, so fewer of them become dead letters": [
+        "test_any_one_dead_letter_can_be_redriven[*-unkeyed]",
+    ],
+}
+"""Like `INTENDED`, for tests whose outdated expectation still holds in some orders of events."""
+
 PUBLIC_MODULES = (
     "ciphermq",
     "ciphermq.amqp",
@@ -111,7 +118,7 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     items[:] = [item for item in items if not _needs_cluster(item)]
     for item in items:
         known_as = (item.name, f"{item.path.name}::{item.name}")
-        for reason, names in INTENDED.items():
+        for reason, names in (INTENDED | MAY_PASS).items():
             patterns = [name.replace("[", "[[]") for name in names]
             if any(fnmatchcase(each, pattern) for each in known_as for pattern in patterns):
-                item.add_marker(pytest.mark.xfail(reason=reason, strict=True))
+                item.add_marker(pytest.mark.xfail(reason=reason, strict=reason in INTENDED))

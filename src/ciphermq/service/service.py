@@ -179,7 +179,7 @@ class Service:
             backoff: A function that takes the number of a message's failures, from 1, and returns
                 how long to wait before the next attempt. The result is capped at a day. If the
                 function raises, or returns no duration of 0 or more, the default applies: a pause
-                that doubles from 1 to 60 seconds. Raise the sender's `Receipts.resend_after` too.
+                that doubles from 1 to 60 seconds.
             max_size: The largest payload to accept, in bytes.
 
         Returns:
