@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import signal
+from contextlib import suppress
 from typing import Any
 
 import pamqp.commands as spec
@@ -141,6 +142,37 @@ async def test_queues_that_expire_between_two_attempts_are_made_again(site: Site
     assert bound == {"classic.#"}
     kept = {each["name"] for each in site.blue.node.api("GET", "vhosts")}
     assert not {name for name in kept if name.startswith("ciphermq.")}
+
+
+@pytest.mark.parametrize("further", [signal.SIGINT, signal.SIGTERM])
+async def test_further_signals_do_not_reorder_the_messages_that_a_move_saves(
+    site: Site, further: signal.Signals
+) -> None:
+    count = 3 * BACKLOG
+    site.queue("jobs", arguments={"x-expires": 600_000})
+    await site.fill("jobs", count)
+    process = await site.start("--to", "green")
+    await site.seen(process, "Move messages")
+    while process.returncode is None and not site.green.counts().get("jobs"):
+        await asyncio.sleep(0.005)
+    output = asyncio.create_task(process.communicate())
+    with suppress(ProcessLookupError):
+        process.send_signal(signal.SIGINT)
+        while not output.done():
+            await asyncio.sleep(0.05)
+            process.send_signal(further)
+    _, said = await output
+    if site.farm == "green":
+        pytest.skip("This machine was too fast for the signal")
+    assert b"first saves its messages" in said
+    assert site.blue.counts()["jobs"] == site.green.counts()["jobs"] == 0
+
+    moving = asyncio.create_task(site.move_as_process("--to", "green"))
+    await clients_go_on(site, "green", moving)
+    consumer = Consumer(site.url, "jobs", count)
+    await consumer.run()
+    await moving
+    assert consumer.seen == list(range(count))
 
 
 async def test_a_queue_that_expires_too_soon_is_in_the_plan(site: Site) -> None:

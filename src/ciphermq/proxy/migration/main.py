@@ -79,15 +79,35 @@ async def _run(socket: Path, args: argparse.Namespace) -> int:
         command = _Command(ProxyControl(socket), records, args)
         work = asyncio.create_task(command.run())
         loop = asyncio.get_running_loop()
-        loop.add_signal_handler(signal.SIGTERM, work.cancel)
+        loop.add_signal_handler(signal.SIGTERM, _interrupt, work, command)
+        # Replace asyncio's handling of Ctrl-C, which cancels all tasks at the second one.
+        loop.add_signal_handler(signal.SIGINT, _interrupt, work, command)
         # Under nohup SIGHUP is ignored, and should stay so.
         if signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN:
-            loop.add_signal_handler(signal.SIGHUP, _hung_up, work)
-        await work
+            loop.add_signal_handler(signal.SIGHUP, _hung_up, work, command)
+        try:
+            await work
+        except asyncio.CancelledError:
+            if not command.is_interrupted:
+                raise
+            raise MoveRefused("Interrupted; nothing was changed") from None
         return command.code
 
 
-def _hung_up(work: asyncio.Task[None]) -> None:
+def _interrupt(work: asyncio.Task[None], command: _Command) -> None:
+    """Stop the move at the first signal, and let no further signal disturb its clean-up.
+
+    A stopping move settles the messages in flight and saves those of vanishing queues. Cutting that
+    short would change their order.
+    """
+    if command.is_interrupted and command.has_moved_messages:
+        print("The move is stopping, and first saves its messages. Please wait", file=sys.stderr)
+    else:
+        command.is_interrupted = True
+        work.cancel()
+
+
+def _hung_up(work: asyncio.Task[None], command: _Command) -> None:
     """Stop the move gracefully, because the terminal has closed. Output that doesn't go to a file
     is discarded from now on.
     """
@@ -97,7 +117,7 @@ def _hung_up(work: asyncio.Task[None]) -> None:
             if not stat.S_ISREG(os.fstat(stream.fileno()).st_mode):
                 os.dup2(nowhere, stream.fileno())
     os.close(nowhere)
-    work.cancel()
+    _interrupt(work, command)
 
 
 class _Command:
@@ -110,8 +130,15 @@ class _Command:
         self._records = records
         self._args = args
         self.code = DONE
+        self.is_interrupted = False
+        self._running: Mover | None = None
         self._progress: progress.ProgressLines
         self._options = msgspec.convert(args, MoveOptions, from_attributes=True)
+
+    @property
+    def has_moved_messages(self) -> bool:
+        """Whether the move has got as far as moving messages."""
+        return self._running is not None and self._running.record.step != "prepared"
 
     async def run(self) -> None:
         """Begin a move, continue one, or undo one."""
@@ -341,6 +368,7 @@ class _Command:
         return Mover(record, self._records, self._proxy, brokers, self._options, self._progress)
 
     async def _move(self, mover: Mover, work: Callable[[], Awaitable[int]]) -> None:
+        self._running = mover
         began = time.monotonic()
         moved = await progress.report_while(
             work(), self._progress, partial(self._proxy.report, mover.record.vhost)

@@ -59,7 +59,7 @@ The time is above 5 s, because a broker's list of connections may be that old.
 
 
 async def _run_to_completion(work: Coroutine[Any, Any, None]) -> bool:
-    """Finish the short `work` even if the caller is cancelled; return whether it was cancelled."""
+    """Finish `work` even if the caller is cancelled; return whether it was cancelled."""
     task = asyncio.ensure_future(work)
     interrupted = False
     while not task.done():
@@ -134,9 +134,9 @@ class Mover:
             cancelled = isinstance(error, asyncio.CancelledError)
             why = "interrupted" if cancelled else str(error)
             if self.record.step != "prepared":
-                await asyncio.shield(self._save_vanishing_queues())
+                await _run_to_completion(self._save_vanishing_queues())
                 raise MoveStopped(self._advice(why)) from error
-            await asyncio.shield(self._unpause())
+            await _run_to_completion(self._unpause())
             await self._keep_alives[self._source].wait_for_others(self._source, self.vhost)
             await self._wait_for_consumers(self._source)
             raise MoveRefused(
@@ -147,7 +147,7 @@ class Mover:
             # An unexpected exception is a bug in the move. If no message has moved yet, don't leave
             # the clients paused.
             if self.record.step == "prepared":
-                await asyncio.shield(self._unpause())
+                await _run_to_completion(self._unpause())
             raise
         finally:
             await self._stop_keep_alives()

@@ -169,7 +169,7 @@ class QueueDrain:
             # Raise the first error that occurred. If one broker's connection has failed, a later
             # error on the other connection is only a consequence.
             reason = self._failure or error
-            await self._stop()
+            await shielded(self._stop())
             raise reason from None
 
     async def _run(self, queue: MovedQueue, progress: Drained) -> None:
@@ -278,7 +278,8 @@ class QueueDrain:
             busy = bool(ready or self._unconfirmed or self._waiting)
             empty_checks = 0 if busy else empty_checks + 1
             with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(self._moved.wait(), _POLL_INTERVAL if busy else _SETTLE)
+                async with asyncio.timeout(_POLL_INTERVAL if busy else _SETTLE):
+                    await self._moved.wait()
         if self._failure is not None:
             raise self._failure
 
@@ -378,7 +379,8 @@ class QueueDrain:
             self._moved.clear()
             before = len(self._confirmed) + self._progress.moved
             with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(self._moved.wait(), _POLL_INTERVAL)
+                async with asyncio.timeout(_POLL_INTERVAL):
+                    await self._moved.wait()
             if before != len(self._confirmed) + self._progress.moved:
                 moved = loop.time()
             elif self._target.blocked is not None and loop.time() > moved + _STUCK:
