@@ -15,6 +15,7 @@ from ciphermq.cluster.catalog.crls import PostgresCrls
 from ciphermq.cluster.catalog.topology import PostgresTopology
 from ciphermq.cluster.crl_sharing import SharedCrls
 from ciphermq.cluster.move.contents import count_messages, is_empty
+from ciphermq.cluster.move.store_ids import PostgresStoreIds
 from ciphermq.crypto.pki.tls import client_context
 from ciphermq.errors import ClusterError, ConfigError, JournalError
 from ciphermq.server.broker import BrokerLimits
@@ -56,10 +57,13 @@ class ClusterAssembly:
         section = settings.engine
         pending = note if note and note.under_way and note.target == section.kind else None
         move = None
+        store_ids = None
+        if isinstance(catalog, PostgresCatalog):
+            store_ids = PostgresStoreIds(catalog, settings.storage.directory, pending)
         if section.kind == "embedded":
             if pending is not None:
                 move = _move_to_journal(settings, pending, catalog, embedded)
-            return EngineParts(embedded, move=move)
+            return EngineParts(embedded, move=move, store_ids=store_ids)
 
         options = cluster_options(section)
         from ciphermq.cluster.engine import RabbitEngine
@@ -73,7 +77,7 @@ class ClusterAssembly:
         )
         if pending is not None:
             move = _move_to_cluster(settings, pending, catalog, embedded, engine)
-        return EngineParts(engine, monitor, move, health=engine)
+        return EngineParts(engine, monitor, move, health=engine, store_ids=store_ids)
 
     def crl_sharing(self, catalog: PostgresCatalog) -> MakeCrlSharing:
         """Return a factory for the object that shares CRLs with the database's other servers."""

@@ -27,6 +27,9 @@ _PROGRESS_INTERVAL: Final = 2.0
 _STALL_TIMEOUT: Final = 15.0
 """Seconds without progress after which the command warns that the move may be stuck."""
 
+_INTERNAL: Final = ("turns", "resumes")
+"""The fields of a `MoveNote` that `--json` leaves out."""
+
 group = typer.Typer(
     name="engine",
     no_args_is_help=True,
@@ -49,6 +52,9 @@ def move(
     settings. This command checks the new settings before it changes anything. The broker then
     restarts with the new engine, and moves its messages while clients keep working. If the broker
     crashes, the move continues at its next start.
+
+    A move to a cluster is refused while an exclusive receiver is connected, such as a service whose
+    handler has a `key`.
 
     The command ends when all messages have moved. Interrupting the command doesn't stop the move.
     If no broker is running, the command exits with status 1, and the move begins when the broker is
@@ -153,6 +159,7 @@ def _follow(file: MoveFile, target: EngineKind, *, as_json: bool, vhost: str) ->
         wait_until = now + _RESTART_TIMEOUT
         if note.interrupted or (note.step is MoveStep.ASKED and now - began > _NOTICE_TIMEOUT):
             raise Unfinished(describe(note))
+        # A running server of an earlier release keeps delayed messages until they are due.
         if note.step is MoveStep.DONE or (
             note.step is MoveStep.MOVING and 0 < note.left == note.delayed
         ):
@@ -221,7 +228,7 @@ def _show(note: MoveNote | None, *, as_json: bool, vhost: str | None = None) -> 
 
     if as_json:
         fields = None if note is None else msgspec.structs.asdict(note)
-        print_json(fields and {name: fields[name] for name in fields if name != "turns"})
+        print_json(fields and {name: fields[name] for name in fields if name not in _INTERNAL})
         return
     print(printable("no move was asked for" if note is None else describe(note)), flush=True)
     if vhost is not None and note is not None and note.target == "embedded" and note.complete:

@@ -62,7 +62,11 @@ def assemble(settings: ServerSettings, logs: Logging | None, config: Path | None
         config=config,
         takes_crls=True,
         cluster=ClusterParts(
-            monitor=parts.monitor, crl_sharing=sharing, move=parts.move, health=parts.health
+            monitor=parts.monitor,
+            crl_sharing=sharing,
+            move=parts.move,
+            health=parts.health,
+            store_ids=parts.store_ids,
         ),
     )
 
@@ -112,7 +116,9 @@ def _engine_parts(settings: ServerSettings, catalog: Catalog, lender: SpaceLende
             "the file that records the move of the queues can't be written", reason=str(error)
         )
     note = file.read()
-    if kind == "embedded" and (note is None or not note.under_way):
+    # After a move back from a cluster, the extension finds this broker's store id in PostgreSQL.
+    may_have_returned = settings.database is not None and has_cluster_extension()
+    if kind == "embedded" and (note is None or not (note.under_way or may_have_returned)):
         return EngineParts(embedded)
     return cluster_extension(RABBITMQ_ENGINE).engine_parts(
         settings, catalog, embedded, bounds, note

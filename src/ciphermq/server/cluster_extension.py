@@ -17,6 +17,7 @@ if TYPE_CHECKING:
         ClusterMonitor,
         EngineMove,
         MakeCrlSharing,
+        StoreIds,
     )
     from ciphermq.server.engine.embedded import EmbeddedEngine
     from ciphermq.server.engine.interface import Engine
@@ -38,6 +39,7 @@ class EngineParts(NamedTuple):
     monitor: ClusterMonitor | None = None
     move: EngineMove | None = None
     health: ClusterHealth | None = None
+    store_ids: StoreIds | None = None
 
 
 class PolicyCheck(NamedTuple):

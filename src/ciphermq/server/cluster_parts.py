@@ -63,8 +63,21 @@ It takes the server's `TlsReloader`, its clock, and a callback to run when a new
 """
 
 
+class StoreIds(Protocol):
+    """Keeps the store id that clients see when the queues move to another engine."""
+
+    async def prepare(self) -> None:
+        """Inspect both engines' state. Called after the catalog's start, before the engine's."""
+
+    async def reported(self, own: str) -> str:
+        """Return the id to report in place of the store's `own`. Called once a move has started."""
+
+
 class EngineMove(Protocol):
     """Moves messages from the former engine into the current one while clients are served."""
+
+    on_emptied: Callable[[], None]
+    """Called when the former engine has no more to give, before the move is reported complete."""
 
     async def copy_catalog(self) -> None:
         """Copy the entries that the server's catalog lacks. Called once the catalog has started."""
@@ -99,3 +112,4 @@ class ClusterParts:
     crl_sharing: MakeCrlSharing | None = None
     move: EngineMove | None = None
     health: ClusterHealth | None = None
+    store_ids: StoreIds | None = None

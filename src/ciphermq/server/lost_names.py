@@ -16,7 +16,7 @@ from __future__ import annotations
 
 import asyncio
 import errno
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import suppress
 from hashlib import sha256
 from pathlib import Path
@@ -65,6 +65,11 @@ Kind = Literal["queue", "exchange"]
 _log = get_logger("server")
 
 
+def store_id_of(*parts: str, loss: str = "") -> str:
+    """Return the store id for the ids of a catalog and a journal, and of their last `loss`."""
+    return sha256(" ".join(("store", *parts)).encode()).hexdigest()[:32] + (loss and f"+{loss}")
+
+
 class LostNames:
     """Tracks which queues and exchanges must be declared again after a loss of data.
 
@@ -95,7 +100,7 @@ class LostNames:
 
         `directory` is the data directory. `parts` are the ids of the catalog and the journal.
         """
-        self.store_id = sha256(" ".join(("store", *parts)).encode()).hexdigest()[:32] + self._suffix
+        self.store_id = store_id_of(*parts) + self._suffix
         self._path = directory / RECOVERY
         self._awaited = read_names(self._path)
         if (awaited := self._recovery()) is not None:
@@ -106,6 +111,13 @@ class LostNames:
                 names=self.count if awaited.complete else "unknown",
                 store_id=self.store_id,
             )
+
+    async def adopt_id(self, look_up: Callable[[str], Awaitable[str]]) -> None:
+        """Replace `store_id` by `look_up`'s result for it: the id from before a move of engines."""
+        own = self.store_id
+        reported = await look_up(own)
+        has_new_loss = self.store_id != own
+        self.store_id = reported.partition("+")[0] + self._suffix if has_new_loss else reported
 
     def note_loss(self, loss_id: str) -> None:
         """Change `store_id`, which tells clients that queues have lost messages.

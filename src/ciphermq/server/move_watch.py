@@ -13,10 +13,13 @@ from ciphermq._common.telemetry import get_logger
 from ciphermq.errors import CipherMQError, ConfigError, NotInstalled
 from ciphermq.server.cluster_extension import cluster_extension, has_cluster_extension
 from ciphermq.server.cluster_parts import EngineMove
+from ciphermq.server.engine.embedded import EmbeddedEngine
+from ciphermq.server.engine.interface import Engine
 from ciphermq.server.settings import ServerSettings, load_server_settings
 from ciphermq.server.storage.move_note import MoveFile, MoveStep
 
 _POLL_INTERVAL: Final = 0.5
+_MAX_NAMED: Final = 20
 _REPORT_AFTER: Final = 0.05
 """Before a move between engines is reversed, its partly moved queues are finished. If that takes
 longer than this many seconds, the wait is reported in the file that records the move.
@@ -26,11 +29,16 @@ _log = get_logger("server")
 
 
 async def watch_for_move(
-    file: MoveFile, config: Path, move: EngineMove | None, stop: asyncio.Event
+    file: MoveFile,
+    config: Path,
+    move: EngineMove | None,
+    stop: asyncio.Event,
+    engine: Engine | None = None,
 ) -> None:
     """Wait until an operator asks to move the queues to another engine, then set `stop`.
 
-    `move` is the move that is already under way, if any. The new move may reverse it.
+    `move` is the move that is already under way, if any. The new move may reverse it. `engine` is
+    the engine that serves the clients now.
     """
     while True:
         await asyncio.sleep(_POLL_INTERVAL)
@@ -44,12 +52,32 @@ async def watch_for_move(
         if kind != note.target:
             file.refuse(f'{config}, as the server reads it, says engine.kind = "{kind}"')
             continue
+        # An interrupted move has left messages in both engines, so it may always go on.
+        if kind == "rabbitmq" and not note.resumes and (obstacle := _exclusive_receivers(engine)):
+            file.refuse(obstacle)
+            continue
         file.noticed()
         if move is not None:
             await _finish_queues(file, move)
         _log.info("the queues are to move to another engine: the server starts again")
         stop.set()
         return
+
+
+def _exclusive_receivers(engine: Engine | None) -> str:
+    """Explain which connected receivers a cluster would refuse, or return "" if there are none."""
+    queues = engine.outgoing.exclusive() if isinstance(engine, EmbeddedEngine) else []
+    if not queues:
+        return ""
+    named = ", ".join(map(repr, queues[:_MAX_NAMED]))
+    if len(queues) > _MAX_NAMED:
+        named += f" and {len(queues) - _MAX_NAMED} more queues"
+    return (
+        f"a cluster has no exclusive receivers, so those of {named} would end with an error. Let "
+        "the senders give the key (`send(..., key=...)`), remove the handler's `key` or the "
+        "receiver's `exclusive=True`, and run `ciphermq engine move` again. Until then, keep "
+        'engine.kind = "embedded" in config.toml'
+    )
 
 
 async def _finish_queues(file: MoveFile, move: EngineMove) -> None:

@@ -50,6 +50,7 @@ from ciphermq.server.settings import ServerSettings
 from ciphermq.server.settings.connections import rabbitmq_warnings
 from ciphermq.server.settings.ineffective import ineffective_settings
 from ciphermq.server.storage.marker import last_loss
+from ciphermq.server.storage.move_note import MoveFile
 from ciphermq.server.tls_reload import TlsReloader
 from ciphermq.server.tls_state import renewed_path
 from ciphermq.server.transient import TransientQueues
@@ -129,6 +130,7 @@ class Server:
         self._catalog = catalog
         self._cluster = cluster.monitor
         self.move = cluster.move
+        self._store_ids = cluster.store_ids
         self._now_ms = now_ms
         self._log_stats = log_stats or dict
         self._started_ms = engine.clock.steady()
@@ -309,6 +311,8 @@ class Server:
                 self._tls.current.check_start(self._settings.tls.cert_path, self._now_ms())
             else:
                 await self._tls.cache_crls()  # save any CRLs that came from other servers
+            if self._store_ids is not None:
+                await self._store_ids.prepare()
             await engine.start()
             if move is not None:
                 await move.start(self._failed)
@@ -317,13 +321,7 @@ class Server:
                 # have taken minutes.
                 await self._sharing.compare()
             directory = self._settings.storage.directory
-            # A restore or repair may have lost messages. Clients learn of that from a change of the
-            # broker's store id, so include the id of the last restore or repair in it. Don't do
-            # that in a cluster: all of its servers need the same store id, and restoring one server
-            # doesn't affect the queues in RabbitMQ.
-            if self._settings.engine.kind == "embedded":
-                self.context.lost_names.note_loss(last_loss(directory))
-            self.context.lost_names.start(directory, catalog.identity, engine.journal_id())
+            await self._set_store_id()
             await self.context.keys.restored.load(directory, catalog)
             await self.context.keys.restore_group_queues()
             where = self.listener.start()
@@ -336,6 +334,24 @@ class Server:
             await catalog.stop()
             raise
         return where
+
+    async def _set_store_id(self) -> None:
+        storage, lost_names = self._settings.storage, self.context.lost_names
+        parts = [self._catalog.identity, self._engine.journal_id()]
+        # A restore or repair may have lost messages. Clients learn of that from a change of the
+        # broker's store id, so include the id of the last restore or repair in it. Don't do that in
+        # a cluster: all of its servers need the same store id, and restoring one server doesn't
+        # affect the queues in RabbitMQ.
+        if self._settings.engine.kind == "embedded":
+            lost_names.note_loss(last_loss(storage.directory))
+            # If the queues have moved to a cluster, the cluster has taken this journal's store id
+            # with them. The emptied journal must not report the same id.
+            note = MoveFile(storage.move_path).read()
+            if note is not None and note.has_left_journal:
+                parts.append("emptied")
+        lost_names.start(storage.directory, *parts)
+        if self._store_ids is not None:
+            await lost_names.adopt_id(self._store_ids.reported)
 
     def _not_serving(self) -> str | None:
         """Return why clients are not served now, or None if they are."""

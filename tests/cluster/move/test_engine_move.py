@@ -6,6 +6,7 @@ import asyncio
 import json
 import os
 import re
+import shutil
 import signal
 from collections import Counter, defaultdict
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
@@ -136,6 +137,11 @@ class MovingServer:
         assert note is not None
         return note
 
+    async def store_id(self, url: str = "") -> str:
+        identity = self.stage.deployment.identity("alice")
+        async with ciphermq.connect(url or self.stage.url, identity=identity, wait=WAIT) as client:
+            return (await client._context.connection.wait_connected(WAIT)).hello.store_id
+
     def client(self, name: str) -> ConnectContext:
         identity = self.stage.deployment.identity(name)
         return ciphermq.connect(self.stage.url, identity=identity, wait=30.0)
@@ -236,6 +242,86 @@ async def test_queues_move_there_and_back_while_clients_go_on(
         await traffic.receive_all(in_order=True)
     status = json.loads(await ended(server.command("--status", "--json")))
     assert (status["target"], status["step"], status["left"]) == ("embedded", "done", 0)
+
+
+async def test_a_copied_server_starts_after_a_move_and_only_a_loss_changes_the_store_id(
+    server: MovingServer, tmp_path: Path
+) -> None:
+    before = await server.store_id()
+    async with server.client("bob") as bob, server.client("alice") as alice:
+        await bob.register_key()
+        await Traffic(alice, bob, tmp_path).backlog(10, 10)
+        await alice.sender("bob").send("a reminder", delay=7 * 86_400)
+    server.configure("rabbitmq")
+    assert await server.move_all() == 101
+
+    home, port = tmp_path / "second", free_port()
+    shutil.copytree(server.stage.deployment.server, home, ignore=shutil.ignore_patterns("data"))
+    settings = {"CIPHERMQ_SERVER__ADDRESS": f"127.0.0.1:{port}"}
+    copy = server.stage.start(
+        "copy", "server", "--config", str(home / "config.toml"), settings=settings
+    )
+    await asyncio.to_thread(copy.wait_for, "ciphermq ready on")
+    url = f"cmq://localhost:{port}"
+    assert await server.store_id() == await server.store_id(url) == before
+
+    server.vhost.node.api("DELETE", f"queues/{server.vhost.quoted}/bob")
+    async with asyncio.timeout(WAIT):
+        while not before != await server.store_id() == await server.store_id(url):
+            await asyncio.sleep(0.5)
+    after = await server.store_id()
+    await asyncio.to_thread(server.restart)
+    assert await server.store_id() == after
+
+
+async def test_the_store_id_follows_the_queues_and_an_emptied_journal_has_another(
+    server: MovingServer,
+) -> None:
+    config = server.stage.deployment.config
+    original, before = config.read_text(), await server.store_id()
+    await asyncio.to_thread(server.stage.register, "bob")
+    for kind in "rabbitmq", "embedded", "rabbitmq":
+        server.configure(kind)
+        await server.move_all()
+        assert await server.store_id() == before
+        await asyncio.to_thread(server.restart)
+        assert await server.store_id() == before
+    server.configure("embedded")
+    for text in config.read_text(), original:
+        config.write_text(text)
+        await asyncio.to_thread(server.restart)
+        assert (await server.store_id()).partition("+")[0] != before
+
+
+async def test_a_cluster_that_has_queues_keeps_its_store_id_at_a_move(server: MovingServer) -> None:
+    await asyncio.to_thread(server.stage.register, "bob")
+    server.configure("rabbitmq")
+    await asyncio.to_thread(server.restart)
+    await asyncio.to_thread(server.stage.register, "alice")
+    before = await server.store_id()
+    await server.move_all()
+    assert await server.store_id() == before
+
+
+@pytest.mark.parametrize("then", ["the receiver stops", "a move is resumed"])
+async def test_an_exclusive_receiver_prevents_a_new_move(server: MovingServer, then: str) -> None:
+    async with server.client("bob") as bob, server.client("alice") as alice:
+        await bob.register_key()
+        async with bob.receiver(exclusive=True) as messages:
+            await alice.sender("bob").send("before")
+            assert (await anext(messages)).text == "before"
+            server.configure("rabbitmq")
+            with pytest.raises(PreconditionFailed, match=r"'bob'.*key="):
+                await server.move()
+            assert "bob" not in server.vhost.counts()
+            await alice.sender("bob").send("after")
+            assert (await anext(messages)).text == "after"
+            if then == "a move is resumed":
+                server.note_file.write(
+                    MoveNote(target="rabbitmq", step=MoveStep.MOVING, interrupted=True)
+                )
+                await server.move_all()
+        await server.move_all()
 
 
 async def kill_while_it_moves(server: MovingServer, delays: Sequence[float]) -> None:

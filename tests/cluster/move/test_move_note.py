@@ -24,7 +24,7 @@ def file(tmp_path: Path) -> MoveFile:
 
 @pytest.mark.parametrize("noticed", [False, True])
 async def test_a_move_does_not_undo_the_request_to_go_back(file: MoveFile, noticed: bool) -> None:
-    progress = MoveProgress(file, MoveNote(target="rabbitmq"), lambda: LeftMessages(5, 0, {}))
+    progress = MoveProgress(file, MoveNote(target="rabbitmq"), lambda: LeftMessages(5, {}))
     await progress.begin()
     file.write(MoveNote(target="embedded"))
     if noticed:

@@ -15,7 +15,7 @@ pytestmark = pytest.mark.extended
 
 async def test_a_stop_drops_no_write_that_waits_for_its_thread(tmp_path, monkeypatch):
     file = MoveFile(tmp_path / "engine-move.json")
-    moving = MoveProgress(file, MoveNote(target="embedded"), lambda: LeftMessages(0, 0, {}))
+    moving = MoveProgress(file, MoveNote(target="embedded"), lambda: LeftMessages(0, {}))
     await moving.begin()
     waits, begins = asyncio.Event(), asyncio.Event()
 

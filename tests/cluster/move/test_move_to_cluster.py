@@ -19,6 +19,7 @@ from ciphermq.errors import ConflictingDuplicate, PreconditionFailed, Unavailabl
 from ciphermq.protocol.topology import Binding, ExchangeSpec, ExchangeType, QueueSpec
 from ciphermq.server.broker.queues import QueueEntry
 from ciphermq.server.engine.embedded import EmbeddedEngine
+from ciphermq.server.engine.embedded.outgoing import OutgoingQueues
 from ciphermq.server.storage.move_note import MoveFile, MoveNote, MoveStep
 from support.engine_kit import (
     SMALL,
@@ -182,8 +183,7 @@ async def test_large_payloads_and_delayed_messages_follow(moves: Moves) -> None:
         due = type(later)(later.client, later.header, later.sealed, now_ms() + 4000)
         await publish(engine, whole.part(0, exchange="e"), due, batch())
     async with moves.moving() as engine:
-        await until_async(lambda: moves.note.left == 1, "the message that is delayed")
-        assert moves.note.delayed == 1
+        await moves.done()
         await publish_at_last(engine, unfinished.part(3))
         assert await unfinished.chunks(engine) == 3
         for name in "p", "q":
@@ -207,28 +207,45 @@ async def test_a_moved_queue_keeps_its_pause_and_its_keys(moves: Moves, delayed:
         await publish(engine, sent := batch(due_ms=now_ms() + 600_000 if delayed else 0))
     async with moves.moving() as engine:
         assert engine.queue("q").spec.paused
-        if delayed:  # it waits in the journal, where the cluster can't see it
+        await moves.done()
+        if delayed:  # it waits in a delay queue, which a survey doesn't inspect
             assert not (await engine.oldest_sealed(["q"], 0))[0].complete
         else:
-            await moves.done()
             assert (await engine.oldest_sealed(["q"], 0))[0].complete
             await engine.set_paused("q", paused=False)
             assert (await receive(engine, 1)).ids() == [sent.header.batch_id]
 
 
-async def test_a_queue_may_change_while_its_delayed_messages_wait(moves: Moves) -> None:
-    later = batch()
+async def test_delayed_messages_move_at_once_and_none_comes_early(
+    moves: Moves, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("ciphermq.cluster.move.to_cluster._WINDOW", 8)
+    next_week = now_ms() + 7 * 86_400_000
     async with moves.filled() as engine:
         await engine.declare_queue(QueueSpec("q"))
-        await engine.declare_queue(QueueSpec("other"))
-        due = type(later)(later.client, later.header, later.sealed, now_ms() + 4000)
-        await publish(engine, due)
+        await publish(engine, *(batch(due_ms=next_week) for _ in range(150)))
+        await publish(engine, soon := batch(due_ms=now_ms() + 3000))
     async with moves.moving() as engine:
-        await engine.delete_queue("q")
-        await engine.declare_queue(QueueSpec("q", max_tries=3))
+        assert (await moves.done()).moved == 151
+        assert is_empty(moves.journal)
+        assert (await receive(engine, 1)).ids() == [soon.header.batch_id]
+        assert now_ms() >= soon.due_ms
+        assert (await engine._declarations.exact_counts(f"ciphermq.delay.{2**19}")).batches == 150
+
+
+async def test_a_queue_may_change_while_its_delayed_messages_wait(moves: Moves) -> None:
+    async with moves.filled() as engine:
+        await engine.declare_queue(QueueSpec("q"))
+        await publish(engine, batch(due_ms=now_ms() + 600_000))
+    with pytest.MonkeyPatch.context() as patch:
+        # Earlier releases leave delayed messages in the journal.
+        patch.setattr(OutgoingQueues, "release_delayed", lambda _: False)
+        async with moves.moving() as engine:
+            await engine.delete_queue("q")
+            await engine.declare_queue(QueueSpec("q", max_tries=3))
     async with moves.moving() as engine:
         assert engine.queue("q").spec.max_tries == 3
-        assert (await receive(engine, 1)).ids() == [later.header.batch_id]
+        assert (await moves.done()).moved == 1
 
 
 async def test_a_full_queue_changes_no_order(

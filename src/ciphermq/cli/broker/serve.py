@@ -95,15 +95,20 @@ async def _serve(
     watching: list[asyncio.Task[None]] = []
     others: list[asyncio.Task[None]] = []
 
-    def serves(where: HostPort) -> None:
+    def record_marker() -> None:
         marker.record(settings, config, broker.context.catalog.identity)
+
+    def serves(where: HostPort) -> None:
+        record_marker()
         ready()
         _tune_gc()
         _print_ready(where, broker.zmq_where, broker.web.where, as_json=as_json)
         systemd.notify("READY=1")
         file = MoveFile(settings.storage.move_path)
         watching.append(
-            loop.create_task(restarting(watch_for_move, file, config, broker.move, stop))
+            loop.create_task(
+                restarting(watch_for_move, file, config, broker.move, stop, broker.context.engine)
+            )
         )
         listed = names.list_paths(settings, config)
         others.append(loop.create_task(restarting(broker.context.lost_names.keep_list, listed)))
@@ -113,12 +118,12 @@ async def _serve(
     # Handle SIGHUP before the files are read, so that a signal during that time is not lost.
     with handling_then_ignoring(signal.SIGHUP, hung_up):
         broker = assemble(settings, logs, config)
+        if broker.move is not None:
+            # A move to RabbitMQ ends by removing the journal. The marker files must then stop
+            # naming it, or a copy of this server's directory would take the journal for lost.
+            broker.move.on_emptied = record_marker
         try:
             await broker.run(ready=serves, stop=stop)
-            # If the queues were just moved to RabbitMQ, the journal may be gone. Update the marker
-            # files, which tell the next start what data to expect.
-            if broker.move is not None and settings.engine.kind == "rabbitmq":
-                marker.record(settings, config, broker.context.catalog.identity)
             return not asked and any(each.done() for each in watching)
         finally:
             for each in [*watching, *others]:

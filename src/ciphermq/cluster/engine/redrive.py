@@ -67,7 +67,7 @@ class Redriver:
         while not scan.ended and moved != most and scan.windows < MAX_WINDOWS // 2:
             self._tasks.require_running()
             left = None if most is None else most - moved
-            window = await scan.take(min(left or _WINDOW, _WINDOW))
+            window = await scan.take(min(max(left or _WINDOW, scan.taken), _WINDOW))
             outcomes = await self._redrive_window(queue, window, left, check)
             paired = zip(window, outcomes, strict=False)
             await scan.remove([each for each, outcome in paired if isinstance(outcome, int)])

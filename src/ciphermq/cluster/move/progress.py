@@ -27,7 +27,6 @@ class LeftMessages(NamedTuple):
 
     to_move: int
     """The number of messages that can move, including the delayed ones."""
-    delayed: int
     kept: Mapping[str, int]
     """The number of messages that can't move, for each queue."""
 
@@ -125,7 +124,7 @@ class MoveProgress:
                 step=step,
                 moved=self.moved,
                 left=left.to_move,
-                delayed=left.delayed,
+                delayed=0,
                 kept=dict(left.kept),
                 roomy=sorted(self.roomy),
                 reason=self.problem,

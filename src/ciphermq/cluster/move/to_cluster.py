@@ -14,6 +14,7 @@ from ciphermq._common.limits import MIB
 from ciphermq._common.telemetry import get_logger
 from ciphermq._common.threads import in_thread
 from ciphermq.cluster.engine import RabbitEngine
+from ciphermq.cluster.engine.catalog_errors import available
 from ciphermq.cluster.engine.connections import end_tasks
 from ciphermq.cluster.move.catalogs import copy_keys, copy_metadata
 from ciphermq.cluster.move.payloads import PayloadsToCluster
@@ -76,6 +77,7 @@ class MoveToCluster:
         self._copying: asyncio.Task[None] | None = None
         self._outgoing: OutgoingQueues
         self._payloads: PayloadsToCluster
+        self.on_emptied: Callable[[], None] = lambda: None
         self._stopping = False
         self._moving: asyncio.Task[None] | None = None
 
@@ -145,7 +147,7 @@ class MoveToCluster:
         outgoing = self._outgoing
         messages = sum(outgoing.messages(spec.name) for spec in outgoing.queues())
         kept = outgoing.kept
-        return LeftMessages(messages - kept.total(), outgoing.delayed(), kept)
+        return LeftMessages(messages - kept.total(), kept)
 
     async def finish_queues(self) -> None:
         """Wait until the partly moved queues have moved completely, and begin no others."""
@@ -171,7 +173,9 @@ class MoveToCluster:
                 if ready := outgoing.ready():
                     await self._move_queues(deque(ready))
                 elif outgoing.delayed():
-                    await asyncio.sleep(_RETRY_DELAY)
+                    # Delayed messages move last, because no sender has to wait for them.
+                    if not outgoing.release_delayed():
+                        await asyncio.sleep(_RETRY_DELAY)  # the rest waits for a back-off
                 else:
                     await unfinished
                     if not self._stopping:
@@ -304,8 +308,13 @@ class MoveToCluster:
         if self._copying is not None:
             await self._copying
         await self._source.stop()
-        if not kept:
+        if kept:
+            # The cluster has the journal's store id, but lacks some of its messages. Report that as
+            # a loss, so that Outboxes send those messages again.
+            await self._until_done(lambda: available(self._target.shared_losses.add()))
+        else:
             await in_thread(removal.remove, self._journal)
+        self.on_emptied()
         self._target.arrivals.moving = False
         await self._progress.done()
         _log.info("all messages are in RabbitMQ", moved=self._progress.moved, kept=kept.total())

@@ -68,6 +68,7 @@ class MoveToJournal:
         """The queues that an earlier move to the journal has emptied and left in RabbitMQ."""
         self._batches: dict[str, int] = {}
         """How many batches each queue still has in RabbitMQ, as far as is known."""
+        self.on_emptied: Callable[[], None] = lambda: None
         self._stopping = False
         self._moving: asyncio.Task[None] | None = None
 
@@ -140,7 +141,7 @@ class MoveToJournal:
             _log.warning("a queue has changed since the move began", reason=str(error))
 
     def _left(self) -> LeftMessages:
-        return LeftMessages(sum(self._batches.values()), 0, {})
+        return LeftMessages(sum(self._batches.values()), {})
 
     async def finish_queues(self) -> None:
         """Wait until the partly moved queues have moved completely, and begin no others."""
@@ -187,6 +188,7 @@ class MoveToJournal:
         await self._until_done(partial(self._source.leave, queues))
         if not self._stopping:
             self._target.arrivals.moving = False
+            self.on_emptied()
             await self._progress.done()
             _log.info("all messages are in the journal", moved=self._progress.moved)
 

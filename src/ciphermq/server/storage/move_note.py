@@ -46,7 +46,7 @@ class MoveNote(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     counts batches, because RabbitMQ can't count the messages inside them.
     """
     delayed: int = 0
-    """Delayed messages, which move when they become due."""
+    """Delayed messages that move only when they are due. Only earlier releases leave any."""
     kept: dict[str, int] = {}
     """Messages that the new engine can't take, by queue: they stay where they are."""
     roomy: list[str] = []
@@ -61,6 +61,8 @@ class MoveNote(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """
     not_turned: str = ""
     """Why the last request to reverse this move was refused."""
+    resumes: bool = False
+    """Whether this request continues an interrupted move to the same engine."""
 
     @property
     def under_way(self) -> bool:
@@ -76,6 +78,11 @@ class MoveNote(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     def has_moved_back(self) -> bool:
         """Whether the queues have moved, or are moving, from RabbitMQ to this server's journal."""
         return self.target == "embedded" and self.step in {MoveStep.MOVING, MoveStep.DONE}
+
+    @property
+    def has_left_journal(self) -> bool:
+        """Whether the queues have moved, or are moving, from this server's journal to RabbitMQ."""
+        return self.target == "rabbitmq" and self.step in {MoveStep.MOVING, MoveStep.DONE}
 
     @property
     def begins(self) -> bool:
@@ -120,15 +127,17 @@ class MoveFile:
         """
         with self._locked():
             found = self.read()
+            resumes = found is not None and found.resumes and found.target == target
             if found is not None and found.begins:
                 found = found.turns
             opposite = found is not None and found.under_way and found.target != target
-            self.write(MoveNote(target=target, turns=found if opposite else None))
+            resumes |= found is not None and found.under_way and not opposite
+            self.write(MoveNote(target=target, turns=found if opposite else None, resumes=resumes))
 
     def update(self, note: MoveNote) -> None:
         """Record a move's progress, but keep any new request to reverse the move."""
         with self._locked():
-            found, note = self.read(), replace(note, turns=None)
+            found, note = self.read(), replace(note, turns=None, resumes=False)
             if found is None:
                 self.write(note)
             elif not found.begins or found.target == note.target:

@@ -9,7 +9,7 @@ from typing import Final
 from ciphermq.protocol.payload import parse_queue, payload_of_manifest, queue_of
 from ciphermq.protocol.topology import Binding, ExchangeSpec, QueueSpec
 from ciphermq.server.broker import Broker
-from ciphermq.server.broker.queues import QueueEntry
+from ciphermq.server.broker.queues import UNTIL_DUE, QueueEntry
 from ciphermq.server.broker.records import DedupRecord
 from ciphermq.server.engine.embedded.payload_cache import PayloadCache
 from ciphermq.server.engine.interface import Sealed
@@ -40,6 +40,11 @@ class OutgoingQueues:
     def spec(self, queue: str) -> QueueSpec:
         """Return a queue's settings."""
         return self._broker.state.queue(queue).spec
+
+    def exclusive(self) -> list[str]:
+        """Return the queues that have an exclusive consumer, before the clients are sent away."""
+        queues = self._broker.state.queues.items()
+        return sorted(name for name, queue in queues if queue.exclusive and len(queue.consumers))
 
     def exchanges(self) -> list[ExchangeSpec]:
         """Return all exchanges."""
@@ -115,9 +120,27 @@ class OutgoingQueues:
         return [queue.spec.name for queue in sorted(found, key=lambda queue: queue.bytes)]
 
     def delayed(self) -> int:
-        """Return how many messages are not due yet. They can move once they are due."""
+        """Return how many messages are not due yet. See `release_delayed`."""
         queues = self._broker.state.queues.values()
         return sum(queue.parked_messages for queue in queues) - self.kept.total()
+
+    def release_delayed(self) -> bool:
+        """Let `take` return the delayed batches, and return whether there were any.
+
+        Each batch keeps its `due_ms`, and the journal is not changed.
+        """
+        state = self._broker.state
+        delayed = [
+            (entry, parked[UNTIL_DUE])
+            for queue in state.queues.values()
+            for entry, parked in queue.parked.items()
+            if UNTIL_DUE in parked
+        ]
+        for entry, bits in delayed:
+            entry.queue.unpark(entry, bits)
+            entry.queue.put_back(entry, bits)
+            state.delays.drop(entry.due_ms)
+        return bool(delayed)
 
     def take(self, queue: str, batches: int, size: int) -> list[QueueEntry]:
         """Take a queue's oldest batches, up to `batches` of them and about `size` bytes in all."""
