@@ -19,6 +19,9 @@ COMPILED := $(shell find src -name '*.c') src/ciphermq/proxy/ctl.py
 INSTALL := $(PIP) install --require-hashes --no-deps --no-compile
 # uv can choose versions for the oldest Python that we support, whichever Python runs it.
 LOCK   := $(VENV)/lock/bin/uv pip compile --quiet --python-version 3.11.0 --generate-hashes --no-header $(ARGS)
+# Which attacks Verifpal finds depends on its version, so `make models` builds this one.
+VERIFPAL_VERSION := 1.6.7
+VERIFPAL := $(VENV)/verifpal-$(VERIFPAL_VERSION)
 
 # Debian has NATS and HAProxy in /usr/sbin, which only root's PATH includes.
 export PATH := $(PATH):/usr/sbin
@@ -26,7 +29,7 @@ export PATH := $(PATH):/usr/sbin
 SHELL       := /bin/bash
 .SHELLFLAGS := -euo pipefail -c
 .DEFAULT_GOAL := help
-.PHONY: help demo check test test-all soak test-released test-without test-versions test-pythons test-lowest test-postgres test-fips test-deploy test-systemd faults simulate simulate-years simulate-history simulate-branches fuzz services everyday-services lint format bench docs site drill lock clean
+.PHONY: help demo check test test-all soak test-released test-without test-versions test-pythons test-lowest test-postgres test-fips test-deploy test-systemd faults simulate simulate-years simulate-history simulate-branches fuzz models services everyday-services lint format bench docs site drill lock clean
 
 help: ## this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-17s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -99,6 +102,9 @@ simulate-branches: $(VENV)/.dev ## the branches of client and server that no see
 fuzz: $(VENV)/.fuzz ## our parsers under a coverage-guided fuzzer, ten CPU-minutes each (ARGS='cmq2 --minutes 1')
 	@tests/services fuzz
 	@PYTHONPATH=tests $(BIN)/python -m fuzz $(ARGS)
+
+models: $(VERIFPAL)/bin/verifpal ## search the formats' symbolic models for attacks; needs Cargo (ARGS='receipt --trace')
+	@PATH="$(VERIFPAL)/bin:$$PATH" PYTHONPATH=tests $(BIN)/python -m models $(ARGS)
 
 everyday-services: ## the programs that `make test` starts: PostgreSQL, PgBouncer, SoftHSM, faketime, logrotate
 	@tests/services everyday
@@ -183,3 +189,7 @@ $(VENV)/.fuzz: requirements/fuzz.txt $(VENV)/.dev
 	@$(INSTALL) -r requirements/fuzz.txt
 	@$(BIN)/python -m pytest --quiet tests/project/test_versions.py -k fuzz
 	@touch $@
+
+$(VERIFPAL)/bin/verifpal: | $(BIN)/python
+	@command -v cargo >/dev/null || { echo "Verifpal is built with Cargo: install Rust 1.95 or newer" >&2; exit 1; }
+	@cargo install verifpal --version $(VERIFPAL_VERSION) --locked --ignore-rust-version --root $(VERIFPAL)

@@ -1,0 +1,1 @@
+"""Symbolic models of the sealed formats, for Verifpal. `make models` runs them."""
