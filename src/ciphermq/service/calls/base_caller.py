@@ -220,10 +220,9 @@ class BaseCaller(Settler, ABC):
             return self._handler.decode(message)
         except Exception as error:  # noqa: BLE001 - a validator may raise anything
             self._on_error(error, message)
-            # Log no traceback, because the error's cause may quote the payload.
-            _log.warning(
-                "a payload is invalid", **self.records.names(message), **describe_invalid(error)
-            )
+            # The rejection's log line gets these fields and no traceback, because the error's cause
+            # may quote the payload.
+            message.invalid_because = describe_invalid(error)
         message.reject("invalid-payload")
         raise RollBack
 

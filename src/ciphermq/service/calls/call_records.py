@@ -245,6 +245,8 @@ class CallRecords:
             self.forget(message)
             return settlements.ACK
         names = self.names(message)
+        if isinstance(message, HandlerMessage) and message.invalid_because:
+            names.update(message.invalid_because)
         if outcome is FURTHER_COPY:
             _log.warning(
                 "a copy of a rejected message becomes a dead letter too, without a call of "

@@ -36,7 +36,14 @@ class HandlerMessage(Message):
     only after the call's transaction has ended.
     """
 
-    __slots__ = ("_is_async", "_replies", "_sends_at_once", "requested_settlement", "was_handled")
+    __slots__ = (
+        "_is_async",
+        "_replies",
+        "_sends_at_once",
+        "invalid_because",
+        "requested_settlement",
+        "was_handled",
+    )
 
     def __init__(self, message: Message, *, is_async: bool) -> None:
         opened = message._messages  # noqa: SLF001
@@ -45,6 +52,8 @@ class HandlerMessage(Message):
         """The nack, release or reject that the handler has asked for first, or None. The service
         applies it after the rollback.
         """
+        self.invalid_because: Mapping[str, str] | None = None
+        """The log's fields that say why the payload can't be decoded, or None."""
         self.was_handled = False
         """Whether the transaction has begun and the handler has been called."""
         self._is_async = is_async

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager
 
+from ciphermq._common.telemetry import get_logger
 from ciphermq.client.receiving import settlements
 from ciphermq.client.receiving.acks import AckFlusher, BatchAcks, DeliveryInfo
 from ciphermq.client.receiving.messages import Message
@@ -17,10 +18,13 @@ from ciphermq.service.failure_policy import RollBack
 from ciphermq.service.handlers import HandlerDefinition
 from ciphermq.service.metrics import ServiceMetrics
 from ciphermq.service.orm.view_scope import as_in_async_view, as_in_view
+from ciphermq.service.typed.decoding import describe_invalid
 from ciphermq.testing.inline import marks, sending
 from ciphermq.testing.inline.database import InlineDatabase
 from ciphermq.testing.inline.marks import CommitStatus, SendMark
 from ciphermq.testing.inline.queues import QueuedCopy, RecordedSend
+
+_log = get_logger("client")
 
 
 class InlineCall(HandlerCaller):
@@ -108,8 +112,10 @@ class InlineCall(HandlerCaller):
         else:
             self._copy.outcome = "done"
 
-    def _note_invalid(self, error: Exception, _message: Message) -> None:
+    def _note_invalid(self, error: Exception, message: Message) -> None:
         self.invalid = error
+        names = self.records.names(message)
+        _log.warning("a payload is invalid", **names, **describe_invalid(error))
 
 
 class _NoBroker:
