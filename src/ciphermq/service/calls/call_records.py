@@ -5,11 +5,13 @@ The module `failure_policy` decides what a failure means, and this module carrie
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
-from typing import Any, NamedTuple, cast
+from typing import Any, Final, NamedTuple, cast
 
 from ciphermq._common.telemetry import get_logger
+from ciphermq.client import sqlite_locks
 from ciphermq.client.receiving import settlements
 from ciphermq.client.receiving.calls import handling
 from ciphermq.client.receiving.calls.conflicts import ConflictRetries
@@ -33,6 +35,8 @@ from ciphermq.service.database import ServiceDatabase, is_unavailable
 from ciphermq.service.failure_policy import Cause, FailedCall
 from ciphermq.service.handlers import HandlerDefinition
 from ciphermq.service.metrics import ServiceMetrics
+
+_MOST_TO_UNDO: Final = 1024
 
 _log = get_logger("client")
 
@@ -70,6 +74,10 @@ class CallRecords:
         self._isolation = isolation
         self._on_error = on_error
         self._conflicts = ConflictRetries()
+        self._to_undo: deque[tuple[str, str]] = deque(maxlen=_MOST_TO_UNDO)
+        """The sender and the id of each message whose last call was no attempt, but is still on
+        record as one, because SQLite was locked.
+        """
 
     def start(self, source: CallSource, message: Message) -> Settlement | None:
         """Record that an attempt begins and return None, or return a settlement if the handler must
@@ -82,6 +90,10 @@ class CallRecords:
             # record this attempt only if earlier attempts are on record.
             if not (message.redelivered or self.has_attempts(message)):
                 return None
+            if (message.sender, message.id) in self._to_undo:
+                self._undo_start(message)
+                with suppress(ValueError):  # other threads' entries have pushed it out
+                    self._to_undo.remove((message.sender, message.id))
             history = self._history(message, source.max_tries.recent())
             instead = database.update_history(history.begin(self._handler.timeout, self._isolation))
             if instead is None:
@@ -203,8 +215,16 @@ class CallRecords:
         if may_have_history(message):
             # `start` may have counted this call as an attempt, so undo that. If this write
             # fails, the count is corrected when the message's next call ends.
-            with suppress(InboxError):
-                self._database.update_history(self._history(message).end(settlements.release()))
+            try:
+                self._undo_start(message)
+            except InboxError as error:
+                # A long read that has failed a call's commit in SQLite fails this write too. After
+                # the last attempt there would be no next call, so `start` tries again.
+                if error.__cause__ is not None and sqlite_locks.is_busy(error.__cause__):
+                    self._to_undo.append((message.sender, message.id))
+
+    def _undo_start(self, message: Message) -> None:
+        self._database.update_history(self._history(message).end(settlements.release()))
 
     def forget(self, message: Message) -> None:
         """Delete the attempts of a message that is done."""

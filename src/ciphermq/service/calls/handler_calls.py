@@ -7,6 +7,10 @@ an attempt in the database blocks, so an async call does that in a thread. A cal
 
 from __future__ import annotations
 
+import math
+from collections.abc import Iterator
+from contextlib import contextmanager
+
 from ciphermq._common.threads import in_thread
 from ciphermq.client.receiving import settlements
 from ciphermq.client.receiving.calls.call import HandlerCall
@@ -32,8 +36,11 @@ class HandlerCaller(BaseCaller):
         with CallSlot(self.admission, call):
             # 2. If the message may have been delivered before, record this attempt. The handler is
             # not called if, for example, the message has used up its attempts.
-            if has_history and (instead := self.records.start(source, message)) is not None:
-                return instead
+            if has_history:
+                with self._untimed_on_sqlite(call):
+                    instead = self.records.start(source, message)
+                if instead is not None:
+                    return instead
             try:
                 # 3. Begin a transaction that records the message as done in the Inbox, run the
                 # handler, and commit.
@@ -45,15 +52,33 @@ class HandlerCaller(BaseCaller):
                     self._handle(self._decode(message), db, message)
             except Exception as error:  # noqa: BLE001 - the service's own faults are raised again
                 # 4. Count a failure, and decide between another attempt and a rejection.
-                settlement = self.records.failure(source, message, error)
+                with self._untimed_on_sqlite(call):
+                    settlement = self.records.failure(source, message, error)
             else:
                 settlement = settlements.ACK
                 self._count_committed(measured.seconds)
                 if has_history:
-                    self.records.forget(message)
+                    with self._untimed_on_sqlite(call):
+                        self.records.forget(message)
         # 5. The outcome is now stored, so the replies that the handler has made can be sent.
         message.send_replies(settlement)
         return settlement
+
+    @contextmanager
+    def _untimed_on_sqlite(self, call: HandlerCall) -> Iterator[None]:
+        """Suspend the call's timeout while the block records an attempt in SQLite.
+
+        That write may wait for one of the application's long reads or writes, which is not the
+        message's fault. The wait has a limit of its own.
+        """
+        if not self._database.is_local:
+            yield
+            return
+        call.restart_timeout(after=math.inf)
+        try:
+            yield
+        finally:
+            call.restart_timeout()
 
     async def call_async(self, source: CallSource, call: HandlerCall) -> Settlement:
         """Do what `call` does, with a coroutine function."""
