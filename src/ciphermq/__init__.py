@@ -106,7 +106,7 @@ _HOMES: Final = {
 _MODULES: Final = frozenset({"errors", "hsm", "sync"})
 
 
-def __getattr__(name: str) -> Any:
+def _import_on_first_use(name: str) -> Any:
     # Import each name on first use, so that `import ciphermq` is fast and a command loads only what
     # it needs.
     if name in _MODULES:
@@ -116,6 +116,11 @@ def __getattr__(name: str) -> Any:
         globals()[name] = value
         return value
     raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+
+
+# A type checker that sees a module's `__getattr__` accepts every name, even a misspelt one.
+if not TYPE_CHECKING:
+    __getattr__ = _import_on_first_use
 
 
 def __dir__() -> list[str]:

@@ -30,13 +30,18 @@ _MODULES: Final = {
 }
 
 
-def __getattr__(name: str) -> Any:
+def _import_on_first_use(name: str) -> Any:
     # Import the classes on first use. Every proxy imports `field_table` and `limits` from this
     # package, but only a proxy that is configured to encrypt messages should load the rest.
     if name not in _MODULES:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     value = globals()[name] = getattr(import_module(f"{__name__}.{_MODULES[name]}"), name)
     return value
+
+
+# A type checker that sees a module's `__getattr__` accepts every name, even a misspelt one.
+if not TYPE_CHECKING:
+    __getattr__ = _import_on_first_use
 
 
 def __dir__() -> list[str]:

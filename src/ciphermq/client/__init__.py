@@ -46,7 +46,7 @@ _HOMES: Final = {
 }
 
 
-def __getattr__(name: str) -> Any:
+def _import_on_first_use(name: str) -> Any:
     # These names are imported on first use, so that importing a module such as `identity.files`
     # doesn't load the whole client.
     if name in _HOMES:
@@ -54,3 +54,8 @@ def __getattr__(name: str) -> Any:
         globals()[name] = value
         return value
     raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+
+
+# A type checker that sees a module's `__getattr__` accepts every name, even a misspelt one.
+if not TYPE_CHECKING:
+    __getattr__ = _import_on_first_use
