@@ -147,18 +147,22 @@ PLUGIN.setup(object())
 
 
 @pytest.mark.parametrize(
-    ("version", "is_managed", "warnings"),
-    [("1.17.2", True, 1), ("1.9.4", False, 0), ("1.18.0", True, 0)],
+    ("version", "table", "warnings"),
+    [
+        ("1.17.2", "alembic_version (version_num text)", 1),
+        ("1.17.2", 'revisions ("version_num" text)', 1),
+        ("1.9.4", "documents (version_number text)", 0),
+        ("1.18.0", "alembic_version (version_num text)", 0),
+    ],
 )
 def test_a_service_warns_when_it_creates_tables_beside_an_old_alembic(
-    engine, run_service, tmp_path, monkeypatch, request, caplog, version, is_managed, warnings
+    engine, run_service, tmp_path, monkeypatch, request, caplog, version, table, warnings
 ):
     (installed := tmp_path / "packages" / f"alembic-{version}.dist-info").mkdir(parents=True)
     (installed / "METADATA").write_text(f"Name: alembic\nVersion: {version}\n")
     monkeypatch.syspath_prepend(installed.parent)
-    if is_managed:
-        with engine.begin() as connection:
-            connection.execute(text("CREATE TABLE alembic_version (version_num text)"))
+    with engine.begin() as connection:
+        connection.execute(text(f"CREATE TABLE {table}"))
 
     def as_in_a_new_process():
         old_alembic.is_installed.cache_clear()

@@ -1,0 +1,103 @@
+"""The manual's commands to choose WAL, to make a staging copy, and to remove CipherMQ."""
+
+from __future__ import annotations
+
+import os
+import re
+import shutil
+import subprocess
+from contextlib import contextmanager
+
+import pytest
+from sqlalchemy import NullPool, create_engine, inspect, text
+
+from ciphermq import Service
+from ciphermq.testing import TemporaryBroker
+from support.databases import Database
+from support.pages import blocks, commands, section
+from support.postgres import required_binaries
+
+pytestmark = pytest.mark.extended
+with_sqlite = pytest.mark.skipif(
+    shutil.which("sqlite3") is None, reason="needs SQLite's shell (Debian: apt install sqlite3)"
+)
+
+
+def shell(lines, directory, **variables):
+    command = ["bash", "-e", "-o", "pipefail", "-c", re.sub(r"(?m)^\$ ", "", lines)]
+    subprocess.run(command, cwd=directory, env=os.environ | variables, check=True)
+
+
+def engine_for(url):
+    return create_engine(url.replace("postgresql:", "postgresql+psycopg:"), poolclass=NullPool)
+
+
+def column(engine, query="SELECT item FROM invoices ORDER BY 1"):
+    with engine.connect() as db:
+        return db.scalars(text(query)).all()
+
+
+@contextmanager
+def having_billed(engine, item):
+    """Run a service in a new deployment, and yield it once it has billed `item`."""
+    with TemporaryBroker() as broker:
+        service = Service("billing", database=engine, identity=broker.identity("billing"))
+        service.on_start(
+            lambda db: db.execute(text("CREATE TABLE IF NOT EXISTS invoices (item text)"))
+        )
+
+        @service.handler(senders="billing", transaction=False)
+        def bill(item: str):
+            with engine.begin() as db:
+                db.execute(text("INSERT INTO invoices VALUES (:item)"), {"item": item})
+
+        broker.run(service, database=engine)
+        with engine.begin() as db:
+            service.send(db, item, to="billing")
+        broker.wait_until_idle()
+        yield service
+
+
+@with_sqlite
+def test_a_backup_in_wal_mode_is_complete_and_the_file_can_be_switched_back(tmp_path):
+    switch, back_up = commands("services/transactions", "WAL mode and backups")
+    (switch_back,) = re.findall(r"`(sqlite3 .*DELETE.*?)`", section("operations/upgrading"))
+    engine = engine_for(f"sqlite:///{tmp_path}/app.db")
+    shell(switch, tmp_path)
+    with having_billed(engine, "book"):
+        shell(back_up, tmp_path)
+    assert column(engine_for(f"sqlite:///{tmp_path}/backup.db")) == ["book"]
+    assert column(engine, "PRAGMA journal_mode") == ["wal"]
+    shell(switch_back, tmp_path)
+    with having_billed(engine, "pen"):
+        assert column(engine, "PRAGMA journal_mode") == ["delete"]
+    assert column(engine) == ["book", "pen"]
+
+
+@pytest.mark.parametrize("program", ["psql", pytest.param("sqlite3", marks=with_sqlite)])
+def test_a_staging_copy_works_alone_and_a_removal_leaves_only_the_applications_data(
+    program, request, tmp_path
+):
+    urls = [f"sqlite:///{tmp_path}/{name}.db" for name in ("app", "staging")]
+    path = os.environ["PATH"]
+    if program == "psql":
+        database = request.getfixturevalue("database")
+        urls = [database.url, Database.create(database.server).url]
+        path = f"{required_binaries()}:{path}"
+    production, staging = map(engine_for, urls)
+
+    def follow(heading):
+        (lines,) = (it for it in blocks("services/workers", "console", heading) if program in it)
+        shell(lines, tmp_path, DATABASE_URL=urls[0], STAGING_URL=urls[1], PATH=path)
+
+    with having_billed(production, "book") as service:
+        with production.begin() as db:
+            service.send(db, "production's own", to="billing", delay=3600)
+        follow("Make a staging copy")
+    assert inspect(staging).get_table_names() == ["invoices"]
+    with having_billed(staging, "rehearsal"):
+        assert column(staging) == ["book", "rehearsal"]
+
+    follow("Remove CipherMQ from an application")
+    assert (inspect(production).get_table_names(), column(production)) == (["invoices"], ["book"])
+    assert list(tmp_path.glob("app.db?*")) == []
