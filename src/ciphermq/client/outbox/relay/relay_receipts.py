@@ -17,16 +17,17 @@ from ciphermq._common.quantities import to_seconds
 from ciphermq._common.telemetry import get_logger
 from ciphermq.client.connection.backoff import Backoff
 from ciphermq.client.context import ClientContext
-from ciphermq.client.database.operations import Operation
+from ciphermq.client.database.operations import Operation, together
 from ciphermq.client.outbox import outcomes, paused_rows, rejected_messages
 from ciphermq.client.outbox.order import key_order
 from ciphermq.client.outbox.relay import overdue
 from ciphermq.client.outbox.relay.relay_operations import OutboxTables, RelayState
+from ciphermq.client.outbox.relay.rival_relay import RivalWatch
 from ciphermq.client.outbox.resending import Destination, Evidence, Receipts, ResendSchedule
 from ciphermq.client.outbox.sqlite.sqlite_store import BULK_PAUSE
 from ciphermq.crypto import receipts
 from ciphermq.crypto.receipts import VerifiedReceipt
-from ciphermq.errors import CipherMQError, ClockWrong, NotFound, ReceiptInvalid
+from ciphermq.errors import CipherMQError, ClockWrong, NotFound, ReceiptInvalid, Superseded
 from ciphermq.protocol import ids, pause_notice
 from ciphermq.protocol.cmq2 import frames
 from ciphermq.protocol.receipt import MAX_RECEIPT
@@ -112,6 +113,12 @@ class ReceiptTracker:
         """
         self._task: asyncio.Task[None] | None = None
         self._declared = False
+        self._rivals = RivalWatch(client.context.name, tables.database.place)
+        self._may_consume = asyncio.Event()
+        """Cleared when another relay has replaced our consumer of receipts, and set again when the
+        database has confirmed that this relay is still the active one.
+        """
+        self._may_consume.set()
         self._review_at = self._prune_at = self._probe_at = 0.0
         self._overdue: deque[int] = deque()
         """The routes with overdue receipts that `review` has not handled yet."""
@@ -313,6 +320,10 @@ class ReceiptTracker:
         if self._task.done():
             self._task.result()
         self._review_at = now + self._schedule.interval
+        if not self._may_consume.is_set():
+            await self._write(together())  # only the active relay can write
+            self._rivals.note_replacement(now)
+            self._may_consume.set()
         if self._context.connection.current is None or not self._declared:
             self._schedule.not_listening(now)
         if now >= self._prune_at and (at_ms := self._client.confirmed_now_ms()):
@@ -377,6 +388,13 @@ class ReceiptTracker:
                         backoff.reset()
                         await self._take(message)
                 return  # the client is being closed
+            except Superseded:
+                _log.debug("another relay has begun to read this Outbox's receipts")
+                self._may_consume.clear()
+                self._declared = False
+                self._review_at = 0.0
+                self._wake()
+                await self._may_consume.wait()
             except NotFound:
                 _log.info("the queue for receipts is gone, and is declared again")
             except CipherMQError as error:
