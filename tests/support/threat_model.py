@@ -7,7 +7,7 @@ from typing import Final
 
 from support.pages import DOCS
 
-THREAT_MODEL: Final = (DOCS / "reference/threat-model.md").read_text(encoding="utf-8")
+THREAT_MODEL: Final = (DOCS / "security/threat-model.md").read_text(encoding="utf-8")
 
 
 def clauses(text: str = THREAT_MODEL) -> dict[str, list[str]]:
