@@ -11,7 +11,7 @@ import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from hashlib import sha256
-from typing import Final
+from typing import Any, Final
 from weakref import WeakValueDictionary
 
 from aiormq import Channel
@@ -21,7 +21,7 @@ from ciphermq.cluster.engine.connections import FAILURES, ClusterConnection, clo
 from ciphermq.errors import Unavailable
 
 _PREFIX: Final = "ciphermq.scan."
-_ARGUMENTS: Final = {"x-queue-type": "classic", "x-expires": 600_000}
+_ARGUMENTS: Final[dict[str, Any]] = {"x-queue-type": "classic", "x-expires": 600_000}
 """A lock expires after ten minutes, in case its holder fails to delete it."""
 _TIMEOUT: Final = 20.0
 """The most seconds that a request waits for other requests' scans of the same queue."""
