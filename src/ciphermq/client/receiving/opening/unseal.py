@@ -192,7 +192,7 @@ class Unsealer:
     async def _open_with_retries(
         self, delivery: BrokerDelivery, queue: str, acceptance: Acceptance | None
     ) -> OpenedBatch | Postponed:
-        """Open the batch; try again if a newer key or CRL is available.
+        """Open the batch; try again if a newer key, CRL or clock reading is available.
 
         `acceptance` is None for a chunk of a large payload. The caller checks instead that the
         chunk has the same sender as its message, which was accepted before.
@@ -208,6 +208,9 @@ class Unsealer:
                     if ref.client == self._context.name:
                         await in_thread(keys.look_ahead, ref.key_id, postdated_ms)
             return await self._open_or_explain(delivery, queue, acceptance)
+        except (BatchFromTheFuture, BatchExpired):
+            if not await self._context.connection.compare_clocks(self._context.timeouts.request):
+                raise
         except (RevocationListStale, ClockWrong):
             try:
                 newer = await self._context.crls.fetch()

@@ -1,0 +1,77 @@
+"""A client compares the clocks again after a step of its own clock, before it refuses to work."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from ciphermq._common.limits import DAY
+from ciphermq.client.connection import reconnect
+from ciphermq.errors import ClockWrong, ConnectFailed
+from support.passing_days import calendar
+
+__all__ = ["calendar"]
+
+MINUTE = 60 / DAY
+
+
+@pytest.mark.parametrize(("skew", "step"), [(0, 10), (0, -10), (0, 600), (3, 3), (-3, -3)])
+async def test_no_message_fails_when_both_clocks_step(calendar, bob, join, skew, step):
+    calendar.wait(60 * MINUTE)  # so that Bob's key record is older than any step backwards
+    calendar.set_clocks(clients=skew * MINUTE)
+    alice = await join("alice")
+    await alice.sender("bob").send("before")
+
+    calendar.set_clocks(clients=(skew + step) * MINUTE, broker=step * MINUTE)
+    await asyncio.gather(*(alice.sender("bob").send("after") for _ in range(5)))
+    assert alice._context.connection.connections_made == 2
+    async with bob.receiver(limit=6, timeout=30) as messages:
+        assert sorted([each.text async for each in messages]) == [*["after"] * 5, "before"]
+
+
+async def test_a_running_receiver_opens_a_message_from_before_a_step_backwards(
+    calendar, alice, bob
+):
+    calendar.wait(60 * MINUTE)
+    await alice.sender("bob").send("first")
+    async with bob.receiver(prefetch=1, limit=2, timeout=30) as messages:
+        first = await messages.next()
+        await alice.sender("bob").send("second")
+        calendar.set_clocks(clients=-10 * MINUTE, broker=-10 * MINUTE)
+        first.ack()
+        assert (await messages.next()).text == "second"
+
+
+@pytest.mark.parametrize("can_reconnect", [True, False])
+async def test_a_clock_that_steps_alone_is_refused_after_one_comparison(
+    calendar, alice, bob, monkeypatch, can_reconnect
+):
+    async def refuse():
+        raise ConnectFailed("the broker accepts no further connection")
+
+    link = alice._context.connection
+    if not can_reconnect:
+        monkeypatch.setattr(link, "_opener", refuse)
+    calendar.set_clocks(clients=10 * MINUTE)
+    for _ in range(5):
+        with pytest.raises(ClockWrong):
+            await alice.sender("bob").send("too early")
+    assert link.connections_made == 1 + can_reconnect
+
+    calendar.set_clocks()
+    await alice.sender("bob").send("on time")
+
+
+async def test_a_clock_that_keeps_stepping_causes_no_flood_of_connections(
+    calendar, alice, bob, monkeypatch
+):
+    monkeypatch.setattr(reconnect, "_CLOCK_READING_INTERVAL", 3600)
+    link = alice._context.connection
+    calendar.set_clocks(clients=10 * MINUTE, broker=10 * MINUTE)
+    assert await link.compare_clocks(30)
+    calendar.set_clocks()
+    with pytest.raises(TimeoutError):
+        await asyncio.wait_for(link.compare_clocks(30), 0.2)
+    assert not link.current.replacing
+    assert link.connections_made == 2
