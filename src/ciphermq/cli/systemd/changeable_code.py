@@ -29,7 +29,7 @@ def _code(command: Path) -> Iterator[Path]:
     packages = [*site.getsitepackages(), *ciphermq.__path__]
     # The first entry of `sys.path` depends on how this command was started, and is not the unit's.
     searched = sys.path[1:]
-    for name in (command, sys.executable, Path(sys.prefix, "pyvenv.cfg"), *packages, *searched):
+    for name in (str(command), sys.executable, f"{sys.prefix}/pyvenv.cfg", *packages, *searched):
         for path in (Path(name).absolute(), Path(name).resolve()):
             # Whoever can write to a directory can replace everything below it.
             yield from (*reversed(path.parents), path)
