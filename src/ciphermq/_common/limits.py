@@ -214,6 +214,11 @@ BLAMED_DELIVERIES: Final = 32
 crash against this many of the consumer's oldest unacked deliveries.
 """
 
+SERVICE_EXIT_GRACE: Final = 10.0
+"""Seconds for which `ciphermq run` waits for the application's asyncio tasks after its service has
+ended, and then again for threads and child processes. After that, it exits without them.
+"""
+
 MAX_REQUEUE_DELAY: Final = 1 * DAY
 """The longest delay that a receiver can choose when it requeues a message."""
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable, Sequence
+from contextlib import ExitStack
 from functools import cache
 from pathlib import Path
 from typing import Annotated, Final
@@ -105,6 +106,11 @@ def _expand_tilde(word: str) -> str:
 
 def main() -> None:
     """Entry point of the installed command."""
-    status = run(sys.argv[1:])
-    discard_unwritable_log()
-    sys.exit(status)
+    with ExitStack() as stack:
+        if sys.argv[1:2] == ["run"]:
+            from ciphermq.cli.common.forced_exit import forcing_exit_if_hung
+
+            stack.enter_context(forcing_exit_if_hung())
+        status = run(sys.argv[1:])
+        discard_unwritable_log()
+        sys.exit(status)

@@ -17,7 +17,6 @@ from __future__ import annotations
 
 import asyncio
 import fcntl
-import os
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
@@ -25,7 +24,7 @@ from typing import Final
 
 import msgspec
 
-from ciphermq._common import disk
+from ciphermq._common import disk, forking
 from ciphermq._common.decoding import UNDECODABLE
 from ciphermq._common.hints import shell_words
 from ciphermq.client.identity import files
@@ -96,10 +95,10 @@ class GroupLog:
             try:
                 yield
             finally:
-                # Unlock explicitly, because a child that was forked meanwhile shares the
+                # Unlock explicitly, because a child that was forked just now may still have the
                 # descriptor, and would keep the lock after we close ours.
                 fcntl.flock(descriptor, fcntl.LOCK_UN)
-                os.close(descriptor)
+                forking.close_lock(descriptor)
 
     def read(self, group: str) -> tuple[GroupRecord | None, SigningState]:
         """Return the newest record that was signed here, or None, and the group's state.
@@ -174,7 +173,7 @@ async def _claim(path: Path, limit: float) -> int:
     deadline = loop.time() + limit
     while True:
         try:
-            return disk.claim(path)
+            return forking.open_lock(lambda: disk.claim(path))
         except BlockingIOError:
             if loop.time() >= deadline:
                 raise WaitTimeout(

@@ -3,7 +3,7 @@
 A forked child has a copy of each socket. If the child wrote to one, even just the closing bytes
 that an object sends when it is deleted, it would end its parent's connection or break the
 encryption. Also, while the child holds the copy, the server can't notice that the parent has died.
-So at the fork, each copy in the child is replaced by a socket whose other end is closed.
+So `ciphermq._common.forking` disconnects each copy in the child.
 
 ZeroMQ's threads exist only in the parent. So an inherited ZeroMQ socket is marked as abandoned, and
 using it in the child raises an error at once.
@@ -12,7 +12,6 @@ using it in the child raises an error at once.
 from __future__ import annotations
 
 import os
-import socket
 from typing import Final, Protocol
 from weakref import WeakSet
 
@@ -27,18 +26,12 @@ class _Abandonable(Protocol):
         """Mark this socket as unusable in a forked child, without affecting the parent's copy."""
 
 
-_sockets: WeakSet[socket.socket] = WeakSet()
 _left_to_parent: WeakSet[_Abandonable] = WeakSet()
 
 
 def forked(process: int, what: str = "client") -> str:
     """Return the error message for a forked child that uses an object made by `process`."""
     return f"this {what} belongs to process {process}, and this is {os.getpid()}: {AFTER_FORK}"
-
-
-def keep_from_children(sock: socket.socket) -> None:
-    """Disconnect `sock` in every child forked from now on."""
-    _sockets.add(sock)
 
 
 def leave_to_parent(sock: _Abandonable) -> None:
@@ -56,18 +49,6 @@ def _after_fork() -> None:
     _left_to_parent.clear()
     for each in abandoned:
         each.abandon()
-    inherited = [sock for sock in list(_sockets) if sock.fileno() >= 0]
-    _sockets.clear()
-    if not inherited:
-        return
-    ours, theirs = socket.socketpair()
-    theirs.close()
-    with ours:
-        for sock in inherited:
-            # In the child, replace the descriptor by a disconnected socket instead of closing it,
-            # so that its number stays in use. Otherwise an unrelated file could get the number, and
-            # the socket object would later close that file.
-            os.dup2(ours.fileno(), sock.fileno(), inheritable=False)
 
 
 os.register_at_fork(after_in_child=_after_fork)

@@ -13,9 +13,9 @@ import socket
 from typing import Any
 
 from ciphermq._common import limits
+from ciphermq._common.forking import keep_from_children
 from ciphermq._common.threads import in_thread
 from ciphermq.transport.address import HostPort
-from ciphermq.transport.forking import keep_from_children
 
 
 def listen(where: HostPort) -> socket.socket:

@@ -19,7 +19,7 @@ from urllib.parse import parse_qsl
 import h11
 import msgspec
 
-from ciphermq._common import limits
+from ciphermq._common import forking, limits
 from ciphermq._common.audit.trail import AuditTrail, NoTrail
 from ciphermq._common.telemetry import get_logger
 from ciphermq.errors import ListenFailed
@@ -248,6 +248,7 @@ def _listen(addresses: Mapping[Any, socket.AddressFamily]) -> list[socket.socket
                 ):
                     continue
                 raise
+            forking.keep_from_children(sock)
             sockets.append(undo.enter_context(sock))
             sock.setblocking(False)
         undo.pop_all()

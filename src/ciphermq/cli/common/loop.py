@@ -7,6 +7,11 @@ from typing import Any, TypeVar
 
 T = TypeVar("T")
 
+_abandoned: list[object] = []
+"""The tasks that `run_application` has stopped waiting for. If such a task were garbage-collected,
+its `finally` blocks would run, and could wait for a hung thread.
+"""
+
 
 def run(work: Coroutine[Any, Any, T]) -> T:
     """Run `work` on uvloop and return its result. Ctrl-C cancels it, and interrupts the caller."""
@@ -16,3 +21,32 @@ def run(work: Coroutine[Any, Any, T]) -> T:
 
     with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
         return runner.run(work)
+
+
+def run_application(work: Coroutine[Any, Any, T]) -> T:
+    """Run `work` as `run` does, but limit the wait for what an application has left in the loop.
+
+    A task may ignore its cancellation, and a function in `asyncio.to_thread` may never return.
+    """
+    import asyncio
+
+    import uvloop
+
+    from ciphermq._common import limits
+
+    runner = asyncio.Runner(loop_factory=uvloop.new_event_loop)
+    loop = runner.get_loop()
+
+    def abandon() -> None:
+        _abandoned.extend(asyncio.all_tasks(loop))
+        loop.stop()
+
+    try:
+        return runner.run(work)
+    finally:
+        loop.call_later(limits.SERVICE_EXIT_GRACE, abandon)
+        try:
+            runner.close()
+        except RuntimeError:  # the loop was stopped before its tasks had ended
+            if not _abandoned:
+                raise

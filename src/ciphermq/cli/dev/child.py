@@ -34,6 +34,7 @@ from ciphermq._common import debugger
 from ciphermq._common.http.logins import HTTP_LOGIN_LIFETIME, Logins
 from ciphermq.cli.common.connection_options import DEFAULT_TIMEOUT, ConnectionOptions
 from ciphermq.cli.common.errors import ending
+from ciphermq.cli.common.forced_exit import force_exit_if_hung
 from ciphermq.cli.messages.run import load_service, run_service, running_application
 from ciphermq.client.environment import HOME_VARIABLE, IDENTITY_VARIABLE, URL_VARIABLE
 
@@ -179,4 +180,6 @@ def main(descriptor: str, marker: str, target: str | None = None) -> int:
             typed: Any = _TypedInput(link, marker)
             sys.stdin = io.TextIOWrapper(typed, encoding="utf-8")
             _run_service(link, target)
+    if target is not None:
+        force_exit_if_hung(end.status)
     return end.status

@@ -190,7 +190,7 @@ def run_service(
         service, http=http, url=url, database=database, identity=who, request_timeout=access.timeout
     )
     with logging_to_stderr():
-        loop.run(running)
+        loop.run_application(running)
 
 
 def _explicit_option(value: str | None, variable: str) -> str | None:

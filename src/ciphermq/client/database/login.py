@@ -17,10 +17,11 @@ from typing import Any, Final, NamedTuple
 
 import asyncpg
 
-from ciphermq._common import key_service, threads
+from ciphermq._common import forking, key_service, threads
 from ciphermq.client.database import engines, failures
 from ciphermq.client.database.address import DatabaseAddress, host_text
 from ciphermq.client.database.operations import Operation, Rows, Sql, perform, perform_async
+from ciphermq.client.database.private_attributes import asyncpg_socket
 from ciphermq.client.database.schema import TableSet
 from ciphermq.client.database.session_check import ActualSession, SessionCheck
 from ciphermq.client.database.shortage import ConnectionShortage
@@ -172,6 +173,8 @@ class DatabaseLogin:
             **{"password": self._password} | attempt.address.arguments | options,
         )
         try:
+            if not connection.is_closed():
+                forking.keep_descriptor_from_children(asyncpg_socket(connection).fileno())
             encoding = connection.get_settings().client_encoding
             accepting = self._accept(host, attempt, tables, connection.get_server_pid(), encoding)
             session = await perform_async(accepting, partial(_fetch_asyncpg, connection))
@@ -198,6 +201,7 @@ class DatabaseLogin:
         one_host = {"host": host[0], "port": host[1], "hostaddr": "", "target_session_attrs": "any"}
         override = self._encoding
         connection = psycopg.connect(autocommit=True, **defaults | given | one_host | override)
+        forking.keep_descriptor_from_children(connection.fileno())
         encoding = connection.info.parameter_status("client_encoding")
         if encoding == "SQL_ASCII" and not override:  # psycopg would return bytes for text
             connection.close()

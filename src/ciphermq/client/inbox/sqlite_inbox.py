@@ -25,7 +25,6 @@ refused, because they might have been done.
 
 from __future__ import annotations
 
-import os
 import sqlite3
 import time
 from collections.abc import Callable, Iterator, Sequence
@@ -36,7 +35,7 @@ from typing import Self, TypeVar
 
 from msgspec.structs import replace
 
-from ciphermq._common import arguments, disk, limits
+from ciphermq._common import arguments, disk, forking, limits
 from ciphermq._common.clock import from_source
 from ciphermq._common.quantities import Seconds
 from ciphermq._common.telemetry import get_logger
@@ -148,7 +147,7 @@ class Inbox(InboxBase):
 
     def _unclaim(self) -> None:
         if self._lock is not None:
-            os.close(self._lock)
+            forking.close_lock(self._lock)
             self._lock = None
 
     def __enter__(self) -> Self:
@@ -388,7 +387,7 @@ class Inbox(InboxBase):
 
 def _lock(path: Path) -> int:
     try:
-        return disk.claim(path.with_name(path.name + ".lock"))
+        return forking.open_lock(lambda: disk.claim(path.with_name(path.name + ".lock")))
     except BlockingIOError as error:
         raise InboxError(
             f"the inbox {path} stores payloads and another process has it open: stop that one, "

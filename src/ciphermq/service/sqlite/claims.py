@@ -16,7 +16,7 @@ from contextlib import AbstractContextManager, ExitStack, closing, contextmanage
 from functools import partial
 from pathlib import Path
 
-from ciphermq._common import clock, disk, ownership
+from ciphermq._common import clock, disk, forking, ownership
 from ciphermq.client.inbox import sqlite_streams
 from ciphermq.client.inbox.sqlite_store import DurableStore
 from ciphermq.client.inbox.sqlite_tables import InboxTables
@@ -102,15 +102,17 @@ class SqliteClaims(ClaimStore):
     @contextmanager
     def _locking(self, mode: int) -> Iterator[None]:
         path = Path(f"{self._file().resolve()}.claims")
-        descriptor = ownership.open_file(path, os.O_RDWR | os.O_CLOEXEC, disk.PRIVATE)
+        descriptor = forking.open_lock(
+            partial(ownership.open_file, path, os.O_RDWR | os.O_CLOEXEC, disk.PRIVATE)
+        )
         try:
             fcntl.flock(descriptor, mode)
             yield
         finally:
-            # Unlock explicitly: a child that a handler has forked would otherwise keep the lock.
+            # Unlock explicitly: a child that was forked just now may still have the descriptor.
             with suppress(OSError):
                 fcntl.flock(descriptor, fcntl.LOCK_UN)
-            os.close(descriptor)
+            forking.close_lock(descriptor)
 
     @contextmanager
     def _queued_transaction(self) -> Iterator[DurableStore]:

@@ -17,7 +17,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Final
 
-from ciphermq._common import clock, disk, ownership, threads
+from ciphermq._common import clock, disk, forking, ownership, threads
 
 _LONGEST_RUN: Final = 2.0
 """Seconds for which handlers may keep the write lock busy before they pause for other writers. By
@@ -121,7 +121,7 @@ def _open_lock_file(file: Path) -> int:
 def _first_among_processes(file: Path) -> Iterator[None]:
     """Keep out the handlers of other processes during the block."""
     try:
-        descriptor = _open_lock_file(file)
+        descriptor = forking.open_lock(lambda: _open_lock_file(file))
     except OSError:
         descriptor = None
     if descriptor is None:
@@ -131,10 +131,10 @@ def _first_among_processes(file: Path) -> Iterator[None]:
         _wait_for_lock(descriptor)
         yield
     finally:
-        # Unlock explicitly: a child that the handler has forked would otherwise keep the lock.
+        # Unlock explicitly: a child that was forked just now may still have the descriptor.
         with suppress(OSError):
             fcntl.flock(descriptor, fcntl.LOCK_UN)
-        os.close(descriptor)
+        forking.close_lock(descriptor)
 
 
 def _wait_for_lock(descriptor: int) -> None:

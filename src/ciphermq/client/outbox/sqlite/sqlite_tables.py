@@ -10,7 +10,7 @@ from functools import lru_cache, partial
 from pathlib import Path
 from typing import Any, Final, NoReturn, TypeVar
 
-from ciphermq._common import disk
+from ciphermq._common import disk, forking
 from ciphermq.client.database.index_hints import without_hints
 from ciphermq.client.database.operations import PARAMETER, JoinedSql, Operation, Rows, Sql, perform
 from ciphermq.client.outbox import jobs, marks, polling, rejected_messages
@@ -359,7 +359,8 @@ class SqliteRelayDatabase:
             self._is_stale = False
         try:
             if self._lock is None:
-                self._lock = disk.claim(path.with_name(path.name + ".relay"))
+                lock_file = path.with_name(path.name + ".relay")
+                self._lock = forking.open_lock(lambda: disk.claim(lock_file))
                 self._witness = _Witness(self._lock)
         except BlockingIOError as error:
             if not self._standby:
@@ -440,5 +441,5 @@ class SqliteRelayDatabase:
         if self._opened:
             self._store.close()
         if self._lock is not None:
-            os.close(self._lock)
+            forking.close_lock(self._lock)
             self._lock = self._witness = None

@@ -12,6 +12,7 @@ from django.core.management.base import BaseCommand, CommandError
 
 from ciphermq._common import systemd
 from ciphermq.cli.common import loop
+from ciphermq.cli.common.forced_exit import forcing_exit_if_hung
 from ciphermq.cli.common.logs import logging_to_stderr, showing_application_log
 from ciphermq.cli.messages.run import HTTP_VARIABLE, load_service
 from ciphermq.cli.messages.supervised_run import run_until_signal
@@ -40,14 +41,19 @@ class RunCommand(BaseCommand):
             help=f"Serve health checks and metrics. Default: {HTTP_VARIABLE}.",
         )
 
+    def run_from_argv(self, argv: list[str]) -> None:
+        # Only the command line comes through here. Under `call_command`, the process is not ours.
+        with forcing_exit_if_hung():
+            super().run_from_argv(argv)
+
     def handle(self, *, service: str, url: str | None, http: str | None, **_: Any) -> None:
         try:
             with showing_application_log(), logging_to_stderr():
                 loaded = load_service(service)
                 if systemd.is_listening():
-                    loop.run(run_until_signal(loaded, http=http, url=url))
+                    loop.run_application(run_until_signal(loaded, http=http, url=url))
                 else:
-                    loop.run(loaded.run(http=http, url=url))
+                    loop.run_application(loaded.run(http=http, url=url))
         except CipherMQError as error:
             raise CommandError(str(error)) from error
 
