@@ -456,13 +456,20 @@ async def test_a_key_does_not_go_on_after_a_reject_that_the_broker_refuses(
     assert attempts[1] < attempts[2] < attempts[3], "the back-off grows"
 
 
+async def take_time(worker: Worker) -> None:
+    if worker.blocking:
+        worker.go.wait(0.01)
+    else:
+        await asyncio.sleep(0.01)
+
+
 async def test_failing_keys_do_not_starve_a_newer_key(bob: Client, worker: Worker) -> None:
     failing = "abcdefghijklmnopqrst"
     await send(bob, *failing)
 
     async def handle(message: Message) -> None:
         if message.text != "z":
-            await asyncio.sleep(0.01)
+            await take_time(worker)
             message.release(0.001)
 
     await send(bob, "z")
@@ -475,7 +482,7 @@ async def test_a_backlog_of_other_keys_does_not_starve_a_retry(bob: Client, work
     await send(bob, "a", *(f"b{number}" for number in range(60)))
 
     async def handle(message: Message) -> None:
-        await asyncio.sleep(0.01)
+        await take_time(worker)
         if message.text == "a" and not message.redeliveries:
             message.release(0.001)
 

@@ -111,7 +111,7 @@ class Queue:
         self.retried: dict[QueueEntry, None] = {}
         """The entries that are held back for a redelivery, not for a delayed first delivery."""
         self.long_pauses: set[tuple[QueueEntry, int]] = set()
-        """The entries, each with its time in `parked`, whose consumer has chosen a longer pause
+        """The entries, each with its time in `parked`, that a consumer has released for longer
         than any default back-off. Such a pause is planned, so it doesn't count towards an age.
         """
         self.due_retries: OrderedDict[tuple[QueueEntry, int], int] = OrderedDict()

@@ -64,6 +64,10 @@ def _receiver(consumer: Consumer) -> tuple[str, str]:
     return consumer.client, consumer.instance
 
 
+def _end_of(delay_ms: int, now: int) -> int:
+    return now + min(delay_ms, limits.MAX_REQUEUE_DELAY * 1000)
+
+
 def _alone(held: Unacked) -> bool:
     """Whether the delivery has only one message, so that a failure must be that message's."""
     return held.bits.bit_count() == 1
@@ -104,6 +108,8 @@ class Retries:
         self._state.deliveries.take_back(held, bits)
         entry.raise_levels(bits, attempts=False)
         self._requeue_after(entry, bits, delay_ms, now)
+        if delay_ms > limits.NACK_BACKOFF_MAX * 1000:
+            entry.queue.long_pauses.add((entry, _end_of(delay_ms, now)))
 
     def _requeue_after(
         self, entry: QueueEntry, bits: Bitmap, delay_ms: int, now: int, *, keeps_place: bool = False
@@ -112,11 +118,9 @@ class Retries:
         if delay_ms <= 0:
             self._state.put_back(entry, bits, now)
             return
-        until_ms = now + min(delay_ms, limits.MAX_REQUEUE_DELAY * 1000)
+        until_ms = _end_of(delay_ms, now)
         if entry.queue.park(entry, bits, until_ms) or keeps_place:
             self._state.backoffs.add(until_ms, (entry, until_ms, bits if keeps_place else 0))
-        if delay_ms > limits.NACK_BACKOFF_MAX * 1000:
-            entry.queue.long_pauses.add((entry, until_ms))
         self._state.check_expiry(entry, now)
 
     def crashed(self, held: Unacked, now: int) -> None:

@@ -291,7 +291,12 @@ class QueueWorker:
             receiver.stop()
         key = None if handler.key is None else partial(self._caller.key_of, handler.key)
         options = CallOptions(
-            self.concurrency, handler.timeout, key, handler.batch, self._usable_slots
+            self.concurrency,
+            handler.timeout,
+            key,
+            handler.batch,
+            self._usable_slots,
+            counts_crashes=True,
         )
         scheduler = receiver.new_scheduler(self._caller, options)
         self._schedulers = [*filter(_has_hung_call, self._schedulers), scheduler]
