@@ -12,9 +12,11 @@ from typing import NamedTuple
 import pytest
 
 from ciphermq.client import Client, connect
+from ciphermq.client.connection import server_choice
 from ciphermq.cluster.catalog.topology import PostgresTopology
 from ciphermq.cluster.engine import RabbitEngine, connections
 from ciphermq.errors import WaitTimeout
+from ciphermq.protocol.cmq2.frames import NO_CATALOG, Reconnect
 from ciphermq.server import client_failover
 from ciphermq.server.catalog import AtRestKey, PostgresCatalog
 from ciphermq.server.cluster_parts import ClusterParts
@@ -232,7 +234,7 @@ async def test_a_server_that_reconnects_to_rabbitmq_keeps_its_clients(
     site: Site, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(connections, "_RECONNECT_GRACE", LONG)
-    alice = await site.join("alice")
+    alice = await site.join("alice", site.first.clients.url)
     sessions = list(site.first.server.context.sessions)
     site.first.rabbitmq.cut()
     await alice.sender("alice").send("x")
@@ -255,3 +257,40 @@ async def test_only_clients_that_need_the_database_leave_a_server_without_it(sit
     await declaring
     assert "new" in site.second.engine.queue_names()
     assert bobs in site.first.server.context.sessions
+
+
+async def test_an_identitys_consumers_gather_at_one_server_and_fail_over_together(
+    site: Site,
+) -> None:
+    best, other = site.first, site.second
+    if not server_choice.ranked_servers(site.url, "bob")[0].endswith(f":{best.clients.port}"):
+        best, other = other, best
+    best.clients.open = False
+    other.clients.open = True
+    reversed_url = f"{site.second.clients.url},127.0.0.1:{site.first.clients.port}"
+    workers = [await site.join("bob", url) for url in [site.url, reversed_url] * 3]
+    sender = await site.join("bob")
+    best.clients.open = True
+
+    async def all_consume_at(server: LinkedServer, connections: int) -> None:
+        links = [each._context.connection for each in workers]
+        await until_async(lambda: all(each.connections_made == connections for each in links))
+        assert all(each.current.url.endswith(f":{server.clients.port}") for each in links)
+        await until_async(lambda: server.count("consumers") == len(workers))
+
+    def ask_to_reconnect(reason: str) -> None:
+        for session in best.server.context.sessions:
+            if session.connection.open:
+                session.connection.send(Reconnect(reason=reason))
+
+    for worker in workers:
+        await site.stack.enter_async_context(worker.receiver())
+    await all_consume_at(best, 2)
+    await sender.sender("bob").send("a client that only sends stays where it is")
+    assert sender._context.connection.connections_made == 1
+    ask_to_reconnect("new TLS keys")
+    await all_consume_at(best, 3)
+    ask_to_reconnect(NO_CATALOG)
+    await all_consume_at(other, 4)
+    cut(other.clients)
+    await all_consume_at(best, 5)

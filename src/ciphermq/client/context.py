@@ -22,6 +22,7 @@ from ciphermq.client.connection.crl_updates import CrlUpdates
 from ciphermq.client.connection.kept_topology import KeptTopology
 from ciphermq.client.connection.reconnect import ReconnectingConnection
 from ciphermq.client.connection.retry import while_unavailable
+from ciphermq.client.connection.server_choice import ServerChoice
 from ciphermq.client.connection.store_changes import StoreChanges
 from ciphermq.client.connection.withheld_acks import AckGate
 from ciphermq.client.identity.files import AUDIT_HEADS
@@ -74,6 +75,7 @@ class ClientContext:
         self.timeouts = timeouts
         self._link = link
         self.connection = ReconnectingConnection(url, self._open, timeouts.close)
+        self.servers = ServerChoice(identity.name, self.connection)
         self.alerts = ClientAlerts(lambda: self.connection.current)
         self.maintenance = Maintenance(self.connection, timeouts.request)
         self.crls = CrlUpdates(identity, self.connected, on_newer=self.maintenance.note_change)
@@ -269,14 +271,16 @@ class ClientContext:
         return await self._open_once()
 
     async def _open_once(self) -> BrokerConnection:
-        return await open_connection(
+        self.servers.latest = await open_connection(
             self.connection.url,
             await in_thread(self._newest_context),
             self.connection,
             server_name=self.identity.server_name,
             options=self._link,
             request_timeout=self.timeouts.request,
+            order=self.servers.order(),
         )
+        return self.servers.latest
 
     def _newest_context(self) -> ssl.SSLContext:
         """Reload the identity's files, and return a TLS context with the newest certificate and

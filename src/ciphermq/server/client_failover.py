@@ -1,6 +1,6 @@
 """Makes clients fail over to another server of the cluster when this one can't serve them.
 
-A client tries the addresses of its URL in a random order. When a server can't reach its queues, it
+A client tries the addresses of its URL one by one. When a server can't reach its queues, it
 closes its connections, and treats new connections as follows.
 
 If the client's HELLO says that it has other servers to try, the connection is refused. Any other
@@ -22,7 +22,7 @@ from typing import Final
 from ciphermq._common import chance
 from ciphermq._common.telemetry import get_logger
 from ciphermq.errors import Refused, Unavailable
-from ciphermq.protocol.cmq2.frames import Reconnect
+from ciphermq.protocol.cmq2.frames import NO_CATALOG, Reconnect
 from ciphermq.server.cluster_parts import ClusterHealth
 from ciphermq.server.context import ServerContext
 from ciphermq.server.cut_off_session import CutOffSession, end_session
@@ -37,7 +37,6 @@ it. If so, the clients whose requests were refused since the last check are aske
 """
 _MIN_CLOSE_DELAY: Final = 0.25
 _MAX_CLOSE_DELAY: Final = 4.0
-_NO_CATALOG: Final = "this server can't use the database, and another server can"
 
 _log = get_logger("server")
 
@@ -114,5 +113,5 @@ class ClientFailover:
         for session in list(self._context.sessions):
             is_unserved = session.client in self._unserved
             if is_unserved and isinstance(session, Session) and session.connection.open:
-                _log.info("asked to reconnect", client=session.client, reason=_NO_CATALOG)
-                session.connection.send(Reconnect(reason=_NO_CATALOG))
+                _log.info("asked to reconnect", client=session.client, reason=NO_CATALOG)
+                session.connection.send(Reconnect(reason=NO_CATALOG))

@@ -18,6 +18,7 @@ from ciphermq.errors import (
     ConnectionLost,
     HostUnknown,
     ProtocolNotOffered,
+    ResourceLimit,
     TlsFailed,
     TransportError,
     Unavailable,
@@ -51,12 +52,13 @@ async def dial(
     on_writable: Callable[[], None] | None = None,
     server_name: str | None = None,
     options: LinkOptions | None = None,
+    order: list[str] | None = None,
 ) -> FrameConnection:
     """Connect to a server at `url`, exchange HELLOs, and return the connection.
 
     The server's HELLO is in the result's `hello`. If `url` lists several servers, they are tried in
-    a random order, to spread the clients. A server that reports that it can't reach its queues is
-    used only when all others have failed.
+    the given `order`, or else in a random order, to spread the clients. A server that reports that
+    it can't reach its queues is used only when all others have failed.
 
     `server_name` is the name in the server's certificate, by default the URL's host. `options` has
     the timeouts. Frames that come right after the server's HELLO may reach `on_frame` before this
@@ -65,9 +67,10 @@ async def dial(
     Raises `ConnectFailed`, `TlsFailed`, `ProtocolNotOffered`, `WaitTimeout`, `ConnectionLost`,
     `NotInstalled`, or the server's own refusal.
     """
-    servers = [(each, parse_address(each)) for each in split_url(url)]
+    servers = [(each, parse_address(each)) for each in (order[::-1] if order else split_url(url))]
     options = options or LinkOptions()
-    chance.jitter.shuffle(servers)
+    if not order:
+        chance.jitter.shuffle(servers)
     last_resorts: list[tuple[str, tuple[str, HostPort]]] = []
     errors: list[CipherMQError] = []
     while servers or last_resorts:
@@ -86,7 +89,7 @@ async def dial(
                 connection = await _over_extension(
                     transport, sock, context, greeting, name, options
                 )
-        except (TransportError, Unavailable) as error:
+        except (TransportError, Unavailable, ResourceLimit) as error:
             errors.append(error)
             if hello.has_other_servers and isinstance(error, Unavailable):
                 last_resorts.append((server, (scheme, where)))

@@ -151,6 +151,8 @@ class BrokerConnection:
         """The broker's time as reported in a RECONNECT frame, or 0. That frame can arrive before
         `start` has run, and `start` then uses this time instead of the older one in HELLO.
         """
+        self.is_sent_away = False
+        """Whether the server has asked the client to go on at another server."""
         self.replacing = False
         """Whether this connection is to be replaced by a new one."""
         self.useful = False
@@ -463,6 +465,7 @@ class BrokerConnection:
                 if frame.now_ms:
                     self._corrected_ms = frame.now_ms
                     self._read_clock(frame.now_ms)
+                self.is_sent_away |= frame.reason == frames.NO_CATALOG
                 self.replacing = True
                 self._owner.replace(self)
             case Close():
@@ -613,6 +616,7 @@ async def open_connection(
     server_name: str | None,
     options: LinkOptions,
     request_timeout: float,
+    order: list[str] | None = None,
 ) -> BrokerConnection:
     """Connect to the broker at `url`; raises as `ciphermq.transport.dialler.dial` does."""
     connection = BrokerConnection(owner, request_timeout)
@@ -625,6 +629,7 @@ async def open_connection(
         on_writable=connection.on_writable,
         server_name=server_name,
         options=options,
+        order=order,
     )
     connection.start(transport)
     return connection

@@ -774,6 +774,12 @@ class Ping(Packed, frozen=True):
     request: int
 
 
+NO_CATALOG: Final = "this server can't use the database, and another server can"
+"""The reason in a RECONNECT that asks the client to choose another server. Clients compare this
+text, so it must not change.
+"""
+
+
 class Reconnect(Packed, frozen=True):
     """From the server: asks the client to open a new connection, and then close this one."""
 

@@ -333,6 +333,8 @@ class QueueSubscription:
                     continue
                 if await self._context.connection.compare_clocks(self._context.timeouts.request):
                     continue
+                if await self._context.servers.before_consuming(connection, self.queue):
+                    continue
                 try:
                     await self._consume_on(connection)
                     self._served, token_is_unavailable, refusals = connection, False, 0
