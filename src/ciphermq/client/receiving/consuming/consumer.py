@@ -318,7 +318,7 @@ class QueueSubscription:
     async def _serve(self) -> None:
         backoff, token_is_unavailable, refusals = Backoff(), False, 0
         try:
-            while not self._stopping:
+            while await self._wait_for_preferred_server():
                 connection = self._context.connection.current
                 if self._must_retire:
                     await self._retire_for_suspension()
@@ -332,8 +332,6 @@ class QueueSubscription:
                     await self._change(None)
                     continue
                 if await self._context.connection.compare_clocks(self._context.timeouts.request):
-                    continue
-                if await self._context.servers.before_consuming(connection, self.queue):
                     continue
                 try:
                     await self._consume_on(connection)
@@ -363,6 +361,13 @@ class QueueSubscription:
             self.fail(error)
         finally:
             self._end_placeholder()
+
+    async def _wait_for_preferred_server(self) -> bool:
+        """Wait while the client moves to its identity's server. Return False after a stop."""
+        while not self._stopping and (connection := self._context.connection.current):
+            if not await self._context.servers.before_consuming(connection, self.queue):
+                break
+        return not self._stopping
 
     @property
     def _wants_consumer(self) -> bool:
