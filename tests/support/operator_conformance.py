@@ -66,7 +66,7 @@ class OperatorConformance:
         await until_async(lambda: bool(consumer.got), "a delivery")
         (got,) = consumer.got
         await until_async(lambda: engine.oldest_message_ms("q") == got.published_ms, "its age")
-        await engine.nack(consumer, got.tag, None, requeue=True, tried=False, delay_ms=HOUR)
+        await engine.nack(consumer, got.tag, None, requeue=True, delay_ms=HOUR)
         assert engine.oldest_message_ms("q") == got.published_ms
         # A cluster publishes the batch again at a pause, with the rest of its back-off.
         await engine.set_paused("q", paused=True)
@@ -74,6 +74,17 @@ class OperatorConformance:
         await until_async(lambda: engine.queue_state("q").retried == 1, "a retry")
         assert 0 < engine.oldest_message_ms("q") <= got.published_ms
         assert "another delivery attempt" in engine.queue_state("q").held_up_by
+
+    async def test_a_long_release_is_no_part_of_the_age(self, engine: Engine) -> None:
+        _, consumer = await consume(engine)
+        await publish(engine, batch())
+        await until_async(lambda: bool(consumer.got), "a delivery")
+        (got,) = consumer.got
+        await engine.nack(consumer, got.tag, None, requeue=True, tried=False, delay_ms=HOUR)
+        await engine.set_paused("q", paused=True)
+        await engine.set_paused("q", paused=False)
+        await until_async(lambda: engine.queue_state("q").retried == 1, "a retry")
+        await until_async(lambda: engine.oldest_message_ms("q") == 0, "no age")
 
     async def test_a_delay_is_no_part_of_the_age(self, engine: Engine) -> None:
         _, consumer = await consume(engine)
