@@ -48,12 +48,13 @@ class RunCommand(BaseCommand):
 
     def handle(self, *, service: str, url: str | None, http: str | None, **_: Any) -> None:
         try:
-            with showing_application_log(), logging_to_stderr():
+            with showing_application_log(keeps_level=_has_root_level()):
                 loaded = load_service(service)
-                if systemd.is_listening():
-                    loop.run_application(run_until_signal(loaded, http=http, url=url))
-                else:
-                    loop.run_application(loaded.run(http=http, url=url))
+                with logging_to_stderr():
+                    if systemd.is_listening():
+                        loop.run_application(run_until_signal(loaded, http=http, url=url))
+                    else:
+                        loop.run_application(loaded.run(http=http, url=url))
         except CipherMQError as error:
             raise CommandError(str(error)) from error
 
