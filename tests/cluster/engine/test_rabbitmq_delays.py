@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
+import asyncio
+from collections import Counter
 from typing import Any
 
 import msgspec
 import pytest
 
-from ciphermq._common import limits
 from ciphermq._common.clock import now_ms
 from ciphermq.cluster.catalog.topology import PostgresTopology
-from ciphermq.cluster.engine import RabbitEngine, delays, messages, reader
+from ciphermq.cluster.engine import RabbitEngine, delays, messages, reader, reader_manager
 from ciphermq.errors import QueueFull, Unavailable
 from ciphermq.protocol.topology import QueueSpec
 from ciphermq.server.engine.interface import Delivery, PublishRequest
@@ -101,7 +102,6 @@ async def test_many_long_back_offs_do_not_hold_up_their_queue(
     vhost: Vhost, topology: PostgresTopology, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(reader, "_MAX_PREFETCH", 8)
-    monkeypatch.setattr(limits, "NACK_BACKOFF_MAX", 1)
     async with running(vhost, topology) as found:
         await found.declare_queue(QueueSpec("q"))
         _, consumer = await consume(found)
@@ -126,3 +126,59 @@ async def test_many_long_back_offs_do_not_hold_up_their_queue(
         retry = [each for each in consumer.got if each.batch_id == soon.header.batch_id][1]
         assert retry.redelivered
         assert len(consumer.got) == 23
+
+
+@pytest.mark.parametrize("credit", [2, 1000])
+@pytest.mark.parametrize("delay_ms", [40, 30_000])
+async def test_failing_batches_neither_starve_a_newer_batch_nor_multiply(
+    vhost: Vhost,
+    topology: PostgresTopology,
+    monkeypatch: pytest.MonkeyPatch,
+    delay_ms: int,
+    credit: int,
+) -> None:
+    monkeypatch.setattr(reader, "_MAX_PREFETCH", 8)
+    monkeypatch.setattr(reader_manager, "_CROWDING_INTERVAL", 0.01)
+    async with running(vhost, topology) as found:
+        await found.declare_queue(QueueSpec("q"))
+        failing, healthy = [batch() for _ in range(40)], batch()
+        await publish(found, *failing, healthy)
+        number, consumer = await consume(found, credit=credit)
+
+        async def next_delivery() -> Delivery:
+            await until_async(lambda: bool(consumer.got), "a delivery")
+            found.add_credit(number, 1)
+            return consumer.got.pop(0)
+
+        attempts = 0
+        while (got := await next_delivery()).batch_id != healthy.header.batch_id:
+            attempts += 1
+            assert attempts < 2 * len(failing)
+            await asyncio.sleep(0.04)  # an attempt takes as long as the short pause
+            await found.nack(consumer, got.tag, None, requeue=True, delay_ms=delay_ms, tried=False)
+        if delay_ms < 1000:
+            done: Counter[bytes] = Counter()
+            while len(done) < len(failing):
+                got = await next_delivery()
+                done[got.batch_id] += 1
+                await found.ack(consumer, got.tag, None)
+            assert set(done.values()) == {1}
+
+
+async def test_a_paused_batch_is_retried_if_rabbitmq_refuses_to_delay_it(
+    vhost: Vhost, topology: PostgresTopology, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(reader, "_MAX_PREFETCH", 2)
+    small = QueueSpec("ciphermq.delay.1", ttl_ms=600_000, max_messages=1)
+    monkeypatch.setattr(delays, "QUEUES", (small, *delays.QUEUES[1:]))
+    async with running(vhost, topology) as found:
+        await found.declare_queue(QueueSpec("q"))
+        with pytest.raises(Unavailable):
+            while True:
+                await publish(found, batch(due_ms=now_ms() + 1900))
+        _, consumer = await consume(found)
+        await publish(found, batch())
+        await until_async(lambda: len(consumer.got) == 1, "the first attempt")
+        await found.nack(consumer, consumer.got[0].tag, None, requeue=True, delay_ms=1900)
+        await until_async(lambda: len(consumer.got) == 2, "the retry")
+        assert consumer.got[1].redelivered

@@ -219,16 +219,19 @@ class ReaderManager:
                         await self.requeue_ready(reader)
 
     async def relieve_crowded(self) -> None:
-        """Keep batches with a long back-off from using up a reader's prefetch.
+        """Keep batches that wait for a retry from using up a reader's prefetch.
 
         A batch that waits for a retry stays unacknowledged in RabbitMQ, so enough of them would
         hold up the whole queue for hours. If a reader has many, they are moved to the delay queues.
         As long as it has only a few, they stay with the reader, because there they still appear in
         the queue's counts and can be purged.
+
+        Short pauses could still keep a full reader busy with the same batches for ever. So there, a
+        batch that is nearly due goes to the end of its queue.
         """
         while True:
             await asyncio.sleep(_CROWDING_INTERVAL)
-            for reader in [each for each in self._readers if each.is_crowded()]:
+            for reader in [each for each in self._readers if each.is_crowded() or each.is_full()]:
                 if not await self._returns.delay_paused(reader):
                     await asyncio.sleep(_DELAY_RETRY)
 

@@ -9,6 +9,7 @@ from typing import Final
 
 from aiormq.abc import DeliveredMessage
 
+from ciphermq._common.limits import NACK_BACKOFF_MAX
 from ciphermq._common.telemetry import get_logger
 from ciphermq.cluster.engine import messages
 from ciphermq.cluster.engine.connections import FAILURES
@@ -26,7 +27,7 @@ from ciphermq.errors import NotFound, NotInstalled, Refused
 from ciphermq.protocol import bitmap
 from ciphermq.server.broker import Broker
 from ciphermq.server.broker.message_kinds import foreign_kind, is_foreign
-from ciphermq.server.broker.queues import Queue, QueueEntry
+from ciphermq.server.broker.queues import UNTIL_DUE, Queue, QueueEntry
 
 _REORDER_TIMEOUT: Final = 2.0
 """Seconds for which a batch that has arrived out of order is held back, to wait for its sender's
@@ -69,7 +70,7 @@ class DeliveryIntake:
         self._clock = clock
         self._tasks = tasks
         self._is_duplicate = is_duplicate
-        self._wake = wake
+        self.wake = wake
         self.timeouts = ConsumerTimeouts(store, tasks, self._hand_over_admitted)
 
     def take(self, reader: QueueReader, message: DeliveredMessage) -> None:
@@ -185,7 +186,7 @@ class DeliveryIntake:
         if entry.batch.count == 1 and self._is_duplicate(entry):
             self.remove(entry)
         self._broker.durable(self._store.last_lsn)
-        self._wake()
+        self.wake()
 
     def _place(
         self, reader: QueueReader, message: DeliveredMessage, state: BatchState, queue: Queue
@@ -197,7 +198,12 @@ class DeliveryIntake:
         batch = self._broker.state.add_batch(seq, *messages.stored_fields(state, len(message.body)))
         history = messages.history_of(state, redelivered=messages.was_delivered(message))
         live = bitmap.decode(state.live, state.messages)
-        return self._broker.state.place(batch, queue, seq, live, history)
+        entry = self._broker.state.place(batch, queue, seq, live, history)
+        if state.backs_off and not state.tries:  # the batch was released with a delay
+            left_ms = state.due_ms - self._broker.state.times.of_day(self._clock())
+            if left_ms > NACK_BACKOFF_MAX * 1000:
+                queue.long_pauses.add((entry, UNTIL_DUE))
+        return entry
 
     async def _set_aside(self, reader: QueueReader, message: DeliveredMessage) -> None:
         """Move a message that is not a CipherMQ batch to a separate queue."""

@@ -20,11 +20,10 @@ from typing import Final
 
 from aiormq.abc import DeliveredMessage
 
-from ciphermq._common import limits
 from ciphermq._common.telemetry import get_logger
 from ciphermq.cluster.engine import messages
 from ciphermq.cluster.engine.declarations import DUE, EXPIRED
-from ciphermq.cluster.engine.delays import DelayedBatches
+from ciphermq.cluster.engine.delays import DelayedBatches, next_queue
 from ciphermq.cluster.engine.deliveries.delivered import DeliveredBatches
 from ciphermq.cluster.engine.deliveries.intake import DeliveryIntake
 from ciphermq.cluster.engine.messages import BatchState
@@ -34,9 +33,10 @@ from ciphermq.cluster.engine.tasks import EngineTasks
 from ciphermq.cluster.engine.topology import ClusterTopology
 from ciphermq.cluster.payloads.delivery import PayloadDelivery
 from ciphermq.errors import NotFound, QueueFull, Refused, Unavailable, Unroutable
+from ciphermq.protocol.bitmap import Bitmap
 from ciphermq.server.broker import Broker
 from ciphermq.server.broker.merging import merge_siblings
-from ciphermq.server.broker.queues import Queue, QueueEntry
+from ciphermq.server.broker.queues import UNTIL_DUE, Queue, QueueEntry
 from ciphermq.server.engine.clock import BrokerClock
 from ciphermq.server.engine.interface import Sealed
 
@@ -203,19 +203,19 @@ class Returns:
             raise
 
     async def _send(
-        self, entry: QueueEntry, name: str, *, again: bool = False, is_delayed: bool = False
+        self, entry: QueueEntry, name: str, *, again: bool = False, paused: BatchState | None = None
     ) -> None:
         """Publish a copy of `entry`, with its current delivery state, to the queue `name`.
 
         Nothing is published if this server has dropped the entry meanwhile. With `again`, the copy
-        is marked as a redelivery. With `is_delayed`, the copy waits in the delay queues until its
-        back-off ends.
+        is marked as a redelivery. With `paused`, the copy has that state, and waits in the delay
+        queues until its back-off ends.
         """
         sealed = self._store.fresh(entry.batch.seq)
         if sealed is None or not entry.live:
             return
-        state = messages.state_of(entry, self._clock.offset_ms)
-        if is_delayed:
+        state = paused or messages.state_of(entry, self._clock.offset_ms)
+        if paused:
             await self._delayed.send(sealed, state, [name])
         else:
             await self._publish(sealed, state, name, again=again)
@@ -282,23 +282,28 @@ class Returns:
         await reader.requeue(unchanged, channel)
 
     async def delay_paused(self, reader: QueueReader) -> bool:
-        """Move the reader's batches that have a long back-off to the delay queues. Return False if
-        RabbitMQ has refused any of them."""
-        paused = [entry for entry in reader.queue.retried if self._has_long_pause(entry)]
+        """Return to RabbitMQ the reader's paused batches that hold up newer ones. Return False
+        if RabbitMQ has refused any of them.
+        """
+        is_crowded = reader.is_crowded()
+        paused = [entry for entry in reader.queue.retried if self._must_yield(entry, is_crowded)]
         await asyncio.gather(*(self.send_back(it, reader.name, is_delayed=True) for it in paused))
         return not any(entry.live for entry in paused)
 
-    def _has_long_pause(self, entry: QueueEntry) -> bool:
-        """Return whether all of a batch's messages wait for a retry that is unusually far off.
-
-        That means further off than the longest default back-off.
-        """
+    def _must_yield(self, entry: QueueEntry, is_crowded: bool) -> bool:
+        """Return whether a batch that waits for a retry must leave a crowded or full reader."""
         # Never send a 1.x message or a dead letter to the delay queues. A dead letter would expire
         # there, by the time to live that it had before it became a dead letter.
         if entry.batch.foreign or entry.dead is not None:
             return False
         state = messages.state_of(entry, self._clock.offset_ms)
-        return state.due_ms - self._clock.time_of_day() > limits.NACK_BACKOFF_MAX * 1000
+        if not state.backs_off:  # some of its messages are ready or unacked
+            return False
+        if next_queue(state.due_ms - self._clock.time_of_day()) is not None:
+            return is_crowded
+        # The batch is nearly due, so it would go straight to the end of its queue. But if RabbitMQ
+        # has delivered the batch during this pause, it has had its turn in the queue already.
+        return UNTIL_DUE not in entry.queue.parked[entry]
 
     def send_back(
         self, entry: QueueEntry, name: str, *, is_delayed: bool = False
@@ -313,24 +318,39 @@ class Returns:
         bits = entry.ready
         entry.held |= bits  # hide the messages from clients during the publish
         was_delivered = bool(entry.history and entry.history.deliveries)
+        paused = messages.state_of(entry, self._clock.offset_ms) if is_delayed else None
+        # A short pause may end during the publish, and a client would then get both the original
+        # and the copy. So hold the original back without a time limit.
+        pauses = _suspend_pauses(entry) if is_delayed else {}
 
         async def send() -> None:
             try:
-                await self._send(entry, name, again=was_delivered, is_delayed=is_delayed)
+                await self._send(entry, name, again=was_delivered, paused=paused)
             except Refused as error:
                 _log.warning("a batch can't be requeued in RabbitMQ yet", reason=str(error))
+                self._resume_pauses(entry, pauses)
                 if entry.live and bits:
                     self._broker.state.put_back(entry, bits, self._clock.steady())
             else:
-                # RabbitMQ has stored the copy, so drop the original. If the batch's retry delay
-                # ended during the publish, a client may have received the original by now. That
-                # client's batch is then delivered twice.
+                # RabbitMQ has stored the copy, so drop the original. If a retry delay that was not
+                # suspended has ended during the publish, a client may have received the original by
+                # now. That client's batch is then delivered twice.
                 if entry.live:
                     self._intake.remove(entry)
 
         task = self._sending_back[entry] = self._tasks.track(send())
         task.add_done_callback(lambda _: self._sending_back.pop(entry))
         return task
+
+    def _resume_pauses(self, entry: QueueEntry, pauses: dict[int, Bitmap]) -> None:
+        """Undo `_suspend_pauses` for the messages that the entry still has."""
+        for until_ms, bits in pauses.items():
+            if left := bits & entry.live:
+                due_ms = entry.due_ms - self._clock.offset_ms if until_ms == UNTIL_DUE else until_ms
+                entry.queue.unpark(entry, left)
+                entry.queue.park(entry, left, due_ms)
+                self._broker.state.backoffs.add(due_ms, (entry, due_ms, 0))
+        self._intake.wake()
 
     # --- messages that RabbitMQ may never redeliver -------------------------------------------
 
@@ -377,6 +397,14 @@ class Returns:
             await self._publish(sealed, state, name, again=True)
         except QueueFull as error:  # retry until a receiver makes space
             raise Unavailable(str(error)) from error
+
+
+def _suspend_pauses(entry: QueueEntry) -> dict[int, Bitmap]:
+    """Keep the pauses of a wholly paused entry from ending; return them as in `Queue.parked`."""
+    pauses = dict(entry.queue.parked[entry])
+    entry.queue.unpark(entry, entry.live)
+    entry.queue.park(entry, entry.live)
+    return pauses
 
 
 def _take_waiting(batch: _PartlyDead) -> list[QueueEntry]:
