@@ -14,7 +14,9 @@ from ciphermq.proxy.admission.rates import RateAlarm, TokenBucket
     asks=st.lists(st.integers(1, 10**6), min_size=1, max_size=50),
     idle=st.lists(st.floats(0, 5), min_size=50, max_size=50),
 )
-def test_never_more_than_a_second_ahead(rate: int, asks: list[int], idle: list[float]) -> None:
+def test_a_paced_sender_is_at_most_a_second_ahead_of_its_rate(
+    rate: int, asks: list[int], idle: list[float]
+) -> None:
     """A sender that observes the delays exceeds the rate by at most one second's worth of bytes
     plus its last read."""
     now, total = 0.0, 0
@@ -31,7 +33,7 @@ def test_a_client_within_its_rate_never_waits() -> None:
     assert [pace.delay_after(500, now * 0.5) for now in range(1, 100)] == [0.0] * 99
 
 
-def test_who_overdraws_waits_for_just_that() -> None:
+def test_a_sender_over_its_rate_waits_in_proportion_to_the_excess() -> None:
     pace = TokenBucket(1000, 0.0)
     assert pace.delay_after(1000, 0.0) == 0.0
     assert pace.delay_after(250, 0.0) == pytest.approx(0.25)

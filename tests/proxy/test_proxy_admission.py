@@ -96,7 +96,7 @@ async def refusal(client: Peer) -> bytes:
     return (await client.method(50)).payload
 
 
-async def test_who_leaves_before_being_refused_gives_no_place_back() -> None:
+async def test_a_client_that_leaves_before_its_refusal_frees_no_slot() -> None:
     """Otherwise clients could exceed a limit by connecting and leaving quickly."""
     async with Rig() as rig:
         broker = await rig.broker()
@@ -113,7 +113,7 @@ async def test_who_leaves_before_being_refused_gives_no_place_back() -> None:
             assert supervisor.limits.held("/") == 1
 
 
-async def test_who_leaves_before_being_let_in_gives_the_place_back() -> None:
+async def test_a_client_that_leaves_before_its_admission_frees_its_slot() -> None:
     async with Rig() as rig:
         broker = await rig.broker()
         async with one_place(rig) as (supervisor, _):

@@ -21,7 +21,9 @@ from support.proxy import Proxy
 pytestmark = pytest.mark.extended
 
 
-async def test_sessions_and_commands(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+async def test_sessions_and_commands_are_recorded_in_the_audit_trail(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     trail, heads, page = tmp_path / "audit", tmp_path / "heads.json", free_port()
     async with Broker() as broker:
         with Proxy("--audit-directory", str(trail), "--metrics", str(page)) as proxy:
@@ -73,5 +75,7 @@ def _entries(trail: Path) -> list[dict[str, Any]]:
         ("EXTERNAL", b"", ""),
     ],
 )
-def test_whom_a_response_names(mechanism: str, response: bytes, user: str) -> None:
+def test_the_user_name_is_read_from_a_sasl_response(
+    mechanism: str, response: bytes, user: str
+) -> None:
     assert user_name(mechanism, response) == user

@@ -39,7 +39,7 @@ def test_the_request_is_what_protobuf_makes_of_it() -> None:
     )
 
 
-def test_what_is_empty_is_left_out() -> None:
+def test_empty_fields_are_not_encoded() -> None:
     assert encode_request(opening("", "", b"", "", "")) == b"\x12\x00"
     assert encode_answer(True) == b""
     assert decode_answer(b"") == AuthReply(True)
@@ -63,7 +63,7 @@ def test_answers_are_read(data: bytes, answer: AuthReply) -> None:
     "data",
     [b"\x08", b"\x12\x05abc", b"\x0b", b"\x08" + b"\xff" * 10, b"\x08\x02", b"\x1a\x02\x0a\x05"],
 )
-def test_what_is_no_answer_is_refused(data: bytes) -> None:
+def test_a_malformed_answer_is_refused(data: bytes) -> None:
     with pytest.raises(ProxyError):
         decode_answer(data)
 

@@ -54,7 +54,7 @@ def _refused(one: change.Change, now: Configuration) -> str:
     return str(error.value)
 
 
-def test_an_addition_that_is_there_is_no_fault() -> None:
+def test_adding_the_same_backend_or_listener_again_succeeds() -> None:
     once = _made(AddBackend(_backend(address="192.0.2.1")))
     again = AddBackend(_backend(address="192.0.2.2")).apply(once)
     assert again.backends["a"].address == "192.0.2.2"
@@ -100,7 +100,7 @@ def test_a_backend_stays_while_a_farm_has_it() -> None:
         (SetPaused("a\nb", True), r"255 .*'a\\nb'"),
     ],
 )
-def test_what_can_not_be_done_is_said(one: change.Change, pattern: str) -> None:
+def test_an_impossible_change_is_refused_with_its_reason(one: change.Change, pattern: str) -> None:
     assert re.search(pattern, _refused(one, Configuration()))
 
 
@@ -117,7 +117,7 @@ def test_a_farm_takes_each_backend_and_policy_once() -> None:
     assert now.farms["f"] == Farm(name="f", backends=("a",), partitions=("datacenter-affinity",))
 
 
-def test_one_port_on_two_addresses_but_not_on_all_and_one() -> None:
+def test_a_port_can_have_two_addresses_but_no_wildcard_beside_them() -> None:
     now = _made(
         StartListening(Listener(port=1, address="::1")),
         StartListening(Listener(port=1, address="127.0.0.1")),
@@ -142,7 +142,9 @@ def test_a_limit_that_is_taken_away_leaves_nothing() -> None:
     assert SetTimeout("header", None).apply(_made(SetTimeout("header", 2.0))) == Configuration()
 
 
-def test_there_are_only_so_many(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_backends_listeners_and_certificates_are_limited_in_number(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr("ciphermq.proxy.changes.MAX_PROXY_ENTRIES", 2)
     monkeypatch.setattr("ciphermq.proxy.changes.MAX_PROXY_LISTENERS", 1)
     monkeypatch.setattr(limits, "MAX_PROXY_FARM", 1)

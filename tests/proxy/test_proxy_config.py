@@ -143,12 +143,12 @@ def _leaves(value: object) -> list[object]:
         ("console_level = 6", "console_level.*5"),
     ],
 )
-def test_what_can_not_be_is_said(text: str, complaint: str) -> None:
+def test_an_invalid_configuration_is_refused_with_its_reason(text: str, complaint: str) -> None:
     with pytest.raises(ConfigError, match=complaint):
         config.loads(text)
 
 
-def test_a_phase_that_is_none_is_told_which_there_are() -> None:
+def test_an_unknown_timeout_is_refused_with_the_valid_names() -> None:
     with pytest.raises(ConfigError, match=r"timeouts\.hold .*ingress_tls"):
         config.loads("[timeouts]\nhold = 1")
 
@@ -156,7 +156,7 @@ def test_a_phase_that_is_none_is_told_which_there_are() -> None:
 # --- as a file ---------------------------------------------------------------------------------
 
 
-def test_it_is_saved_for_its_owner_only_and_comes_back(tmp_path: Path) -> None:
+def test_a_saved_configuration_is_private_and_loads_unchanged(tmp_path: Path) -> None:
     path = tmp_path / "proxy.toml"
     config.save(path, _SMALL)
     assert stat.S_IMODE(path.stat().st_mode) == 0o600
@@ -174,7 +174,7 @@ def test_saving_through_a_link_keeps_the_link(tmp_path: Path) -> None:
     assert config.load(tmp_path / "real") == _SMALL
 
 
-def test_a_file_that_can_not_be_replaced_stays_and_nothing_is_left_beside_it(
+def test_a_file_that_cannot_be_replaced_stays_and_nothing_is_left_beside_it(
     tmp_path: Path,
 ) -> None:
     path = tmp_path / "proxy.toml"
@@ -207,7 +207,9 @@ def test_a_missing_file_is_an_error_unless_it_may_be(tmp_path: Path) -> None:
         (b"datacenter = 1", "datacenter: Expected `str`, got `int`"),
     ],
 )
-def test_the_file_is_named(tmp_path: Path, content: bytes, complaint: str) -> None:
+def test_a_configuration_error_names_its_file(
+    tmp_path: Path, content: bytes, complaint: str
+) -> None:
     path = tmp_path / "proxy.toml"
     path.write_bytes(content)
     with pytest.raises(ConfigError) as error:

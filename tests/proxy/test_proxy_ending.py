@@ -50,14 +50,14 @@ class Guest:
             self._guests.emptied.set()
 
 
-async def test_everybody_is_told_and_who_does_not_go_is_cut_off() -> None:
+async def test_a_drain_sends_close_to_all_and_cuts_off_clients_that_stay() -> None:
     guests = Guests(answering=3, stubborn=2)
     assert await guests.drain(close=0.05) == 2
     assert guests.left == []
     assert guests.closes == ["CONNECTION_FORCED - the reason"] * 5
 
 
-async def test_who_goes_in_time_is_told_nothing() -> None:
+async def test_a_client_that_leaves_in_the_grace_period_gets_no_close() -> None:
     guests = Guests(answering=2, stubborn=0)
     for guest in list(guests.left):
         asyncio.get_running_loop().call_later(0.01, guest.leave)
@@ -79,7 +79,7 @@ async def test_closes_are_spread(monkeypatch: pytest.MonkeyPatch) -> None:
     assert pauses[1:6] == [(closes, step) for closes in (2, 4, 6, 8, 10)]
 
 
-async def test_nobody_there_is_done_at_once() -> None:
+async def test_a_drain_without_clients_ends_at_once() -> None:
     guests = Guests(answering=0, stubborn=0)
     guests.emptied.set()
     assert await guests.drain(grace=600, spread=600, close=600) == 0

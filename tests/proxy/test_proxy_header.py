@@ -45,7 +45,7 @@ def read(data: bytes, sizes: list[int]) -> tuple[HeaderReader, bytes]:
 
 @pytest.mark.parametrize("source", [FOUR, SIX])
 @pytest.mark.parametrize("version", [1, 2])
-def test_what_is_written_is_read(version: int, source: ClientAddress) -> None:
+def test_a_written_header_is_read_back(version: int, source: ClientAddress) -> None:
     reader, rest = read(write(version, source) + BEHIND, [])
     assert reader.source == source
     assert rest == BEHIND
@@ -56,7 +56,7 @@ def test_what_is_written_is_read(version: int, source: ClientAddress) -> None:
     source=st.builds(ClientAddress, addresses.map(str), ports, addresses.map(str), ports),
     sizes=st.lists(st.integers(1, 30), max_size=40),
 )
-def test_any_cut_and_any_mixture_of_families(
+def test_a_header_is_read_in_any_chunks_and_with_mixed_address_families(
     version: int, source: ClientAddress, sizes: list[int]
 ) -> None:
     reader, rest = read(write(version, source) + BEHIND, sizes)
@@ -92,7 +92,7 @@ def test_version_2_is_what_the_document_shows() -> None:
         SIGNATURE + b"\x21\x31\x00\xd8" + bytes(216),
     ],
 )
-def test_a_sender_that_speaks_for_itself(header: bytes) -> None:
+def test_a_header_without_addresses_gives_no_source(header: bytes) -> None:
     reader, rest = read(header + BEHIND, [])
     assert reader.done
     assert reader.source is None
@@ -133,7 +133,7 @@ def test_bad_headers_are_refused(header: bytes, pattern: str, size: int) -> None
 
 
 @given(data=st.binary(max_size=60), start=st.sampled_from([b"", b"PROXY ", SIGNATURE]))
-def test_nothing_else_is_raised(data: bytes, start: bytes) -> None:
+def test_random_bytes_raise_only_bad_proxy_header(data: bytes, start: bytes) -> None:
     reader = HeaderReader()
     said = start + data
     at = 0

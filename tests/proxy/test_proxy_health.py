@@ -73,7 +73,7 @@ TestHealth = HealthAgainstModel.TestCase
 TestHealth.settings = settings(max_examples=60, stateful_step_count=30, deadline=None)
 
 
-def test_a_rest_doubles_up_to_a_minute() -> None:
+def test_the_cooldown_doubles_up_to_a_minute() -> None:
     health, now, cooldowns = Health(), 0.0, []
     for _ in range(9):
         health.failed("a", now)

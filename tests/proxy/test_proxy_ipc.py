@@ -90,7 +90,7 @@ async def test_long_messages_are_parted_and_joined() -> None:
         assert await asking.ask(ListSessions()) == rows
 
 
-async def test_what_is_not_taken_is_queued_and_counted() -> None:
+async def test_unread_messages_are_queued_and_counted() -> None:
     near, far = socket_pair()
 
     async def silent(_: Any, __: list[int]) -> None:
@@ -175,7 +175,7 @@ async def test_answers_may_be_types_of_their_own() -> None:
         assert await asking.ask(MayOpen("/")) == LimitDecision("too many", ("alarm",))
 
 
-async def test_the_loss_is_told_once_and_ends_what_waits() -> None:
+async def test_a_lost_channel_is_reported_once_and_fails_pending_requests() -> None:
     losses: list[None] = []
 
     async def handle(_: Any, __: list[int]) -> None:
@@ -214,7 +214,7 @@ def test_both_ends_keep_the_boundaries_of_messages() -> None:
     far.close()
 
 
-async def test_what_can_not_be_read_keeps_nobody_waiting() -> None:
+async def test_an_unreadable_message_fails_its_request_at_once() -> None:
     """A peer of another version gets an error at once, and garbage closes the connection."""
 
     async def wrong(message: Any, _: list[int]) -> str:

@@ -344,7 +344,7 @@ async def test_statistics_are_streamed_and_sent(proxy: Proxy) -> None:
         await client.close()
 
 
-async def test_fifty_programs_at_once_in_any_order(proxy: Proxy) -> None:
+async def test_fifty_concurrent_commands_all_take_effect(proxy: Proxy) -> None:
     """Every command takes effect, in whatever order they arrive, and reaches both workers."""
     async with Broker() as broker:
         port = await asyncio.to_thread(proxy.listen)
@@ -371,7 +371,7 @@ async def test_fifty_programs_at_once_in_any_order(proxy: Proxy) -> None:
             await (await connect(port, vhost="v7")).close()
 
 
-async def test_what_fails_is_said_once_and_by_the_exit_status(proxy: Proxy) -> None:
+async def test_a_failure_is_printed_once_and_sets_the_exit_status(proxy: Proxy) -> None:
     assert await _ctl(NEW, proxy, "BACKEND", "DELETE", "x") == (3, "Backend 'x' not found\n")
     assert await _ctl(OLD, proxy, "BACKEND", "DELETE", "x") == (0, "Backend 'x' not found\n")
     with socket.create_server(("", 0)) as busy:

@@ -39,7 +39,7 @@ def test_a_steady_stream_gets_all_of_its_rate() -> None:
     assert sum(bucket.take(step / 100) for step in range(1000)) >= 99
 
 
-def test_a_rate_refuses_what_is_more_and_says_which() -> None:
+def test_a_connection_over_the_rate_is_refused_with_the_limit() -> None:
     limits_, now = ConnectionLimits(), _limited("conn_rate", 2)
     verdicts = [limits_.admit(now, "/", "w", 0.0) for _ in range(3)]
     assert [bool(verdict.refusal) for verdict in verdicts] == [False, False, True]
@@ -48,7 +48,7 @@ def test_a_rate_refuses_what_is_more_and_says_which() -> None:
     assert not limits_.admit(now, "/other", "w", 0.0).refusal
 
 
-def test_the_default_holds_for_each_vhost_and_its_own_goes_before() -> None:
+def test_a_vhosts_own_limit_overrides_the_default() -> None:
     now = SetLimit("connections", "big", 2).apply(_limited("connections", 1, None))
     limits_ = ConnectionLimits()
 
@@ -77,7 +77,7 @@ def test_a_cap_of_none_keeps_all_out() -> None:
     assert ConnectionLimits().admit(_limited("conn_rate", 0), "/", "w", 0.0).refusal
 
 
-def test_alarms_only_speak() -> None:
+def test_an_alarm_warns_and_refuses_nobody() -> None:
     limits_ = ConnectionLimits()
     now = SetLimit("connections_alarm", None, 1).apply(_limited("conn_rate_alarm", 1))
     assert limits_.admit(now, "/", "w", 0.0) == ("", ())
@@ -90,7 +90,7 @@ def test_alarms_only_speak() -> None:
     )
 
 
-def test_one_that_is_refused_holds_no_place_and_uses_no_rate() -> None:
+def test_a_refused_client_uses_no_slot_and_no_rate() -> None:
     now = SetLimit("conn_rate", "/", 2).apply(_limited("connections", 1))
     limits_ = ConnectionLimits()
     limits_.admit(now, "/", "w", 0.0)

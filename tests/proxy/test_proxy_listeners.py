@@ -39,12 +39,12 @@ def test_every_worker_has_a_socket_of_each_family() -> None:
         (Listener(port=5672, address="not an address"), "not an address port 5672"),
     ],
 )
-def test_what_can_not_be_listened_on_is_said(listener: Listener, pattern: str) -> None:
+def test_a_failure_to_listen_names_its_cause(listener: Listener, pattern: str) -> None:
     with pytest.raises(ListenFailed, match=pattern):
         open_sockets(listener, 1)
 
 
-def test_sockets_are_dealt_out() -> None:
+def test_sockets_are_shared_among_workers_round_robin() -> None:
     some: list[Any] = list("abcde")
     assert shares(some, 2) == [["a", "c", "e"], ["b", "d"]]
     assert shares(some, 7)[5:] == [[], []]
@@ -121,7 +121,7 @@ class Door:
             self.leave()
 
 
-async def test_no_more_than_the_capacity(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_accepting_pauses_at_capacity(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("ciphermq.proxy.acceptor.PROXY_ACCEPT_PAUSE", 0.02)
     door = Door(most=3)
     clients = [await door.knock() for _ in range(5)]
@@ -156,7 +156,7 @@ class Exhausted:
 
 
 @pytest.mark.parametrize("error", [errno.EMFILE, errno.ENFILE, errno.ENOBUFS])
-async def test_without_descriptors_it_waits_and_goes_on(
+async def test_accepting_resumes_when_descriptors_are_available_again(
     error: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("ciphermq.proxy.acceptor.PROXY_ACCEPT_PAUSE", 0.02)
@@ -192,7 +192,7 @@ async def test_a_client_that_is_gone_before_it_is_accepted_stops_nothing() -> No
     client.close()
 
 
-async def test_who_had_connected_is_taken_in_at_the_end() -> None:
+async def test_removing_a_listener_accepts_its_backlog() -> None:
     door = Door()
     door.acceptor.remove([door.listener], drain_backlog=False)
     (sock,) = open_sockets(door.listener, 1)

@@ -20,7 +20,7 @@ async def connected() -> tuple[Endpoint, socket.socket]:
     return Endpoint(near, asyncio.get_running_loop()), far
 
 
-async def test_only_one_that_owes_an_answer_for_long_is_gone() -> None:
+async def test_a_peer_is_dead_only_after_a_long_unanswered_probe() -> None:
     end, far = await connected()
     seen, stall = PeerWatch(), 60.0
     # Any check may find a probe in flight, but with a live peer not every check does.
@@ -47,7 +47,7 @@ async def test_a_peer_that_takes_nothing_is_waited_for() -> None:
     far.close()
 
 
-async def test_one_that_is_aborted_reads_as_its_end() -> None:
+async def test_an_aborted_socket_reads_as_end_of_stream() -> None:
     end, far = await connected()
     ended: asyncio.Future[int | None] = asyncio.get_running_loop().create_future()
     end.on_readable(lambda: ended.set_result(end.receive()))

@@ -73,7 +73,7 @@ async def test_lines_are_passed_on_together_and_soon() -> None:
     assert batches == [b"".join(b"INFO: line number=%d\n" % number for number in range(5))]
 
 
-async def test_an_unauthenticated_peer_can_not_write_lines_of_its_own() -> None:
+async def test_an_unauthenticated_peer_cannot_write_lines_of_its_own() -> None:
     taken = Taken()
     lines = LogLines(taken, console=3, file=OFF)
     lines.start()
@@ -111,7 +111,7 @@ def texts(directory: Path) -> list[bytes]:
     return [path.read_bytes() for path in sorted(directory.iterdir())]
 
 
-def test_a_new_file_each_start_and_each_full_one(
+def test_a_new_log_file_begins_at_each_start_and_when_one_is_full(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("ciphermq.proxy.supervisor.logs.PROXY_LOG_FILE", 100)
@@ -139,7 +139,7 @@ def test_the_oldest_files_go(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) ->
     assert any(b"9" in path.read_bytes() for path in kept)
 
 
-def test_a_directory_that_can_not_be_is_said(tmp_path: Path) -> None:
+def test_an_unusable_log_directory_is_a_config_error(tmp_path: Path) -> None:
     (tmp_path / "file").touch()
     with pytest.raises(ConfigError, match="log directory"):
         LogWriter(tmp_path / "file", "prog")
@@ -163,7 +163,7 @@ class Stuck(io.RawIOBase):
         return len(data)
 
 
-def test_what_a_stuck_terminal_does_not_take_is_counted_and_said(
+def test_lines_dropped_for_a_stuck_terminal_are_counted_and_reported(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr("ciphermq.proxy.supervisor.logs.PROXY_LOG_QUEUE", 2)

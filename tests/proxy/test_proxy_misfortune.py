@@ -113,14 +113,14 @@ async def test_a_vhost_that_leads_nowhere_is_refused(proxy_pool: Proxies) -> Non
                 await connect(port, "other")
 
 
-async def test_no_broker_at_all_is_said(proxy_pool: Proxies) -> None:
+async def test_a_client_gets_320_when_no_broker_is_reachable(proxy_pool: Proxies) -> None:
     with proxy_pool.borrow() as proxy:
         port = route(proxy, Broker(free_port()))
         with pytest.raises(Closed, match=r"320 CONNECTION_FORCED .*vhost '/'"):
             await connect(port)
 
 
-async def test_a_broker_lost_in_mid_session_is_said(proxy_pool: Proxies) -> None:
+async def test_a_client_gets_320_when_its_broker_is_lost(proxy_pool: Proxies) -> None:
     async with Broker() as broker:
         with proxy_pool.borrow() as proxy:
             client = await connect(route(proxy, broker))
@@ -128,7 +128,7 @@ async def test_a_broker_lost_in_mid_session_is_said(proxy_pool: Proxies) -> None
             assert "320 CONNECTION_FORCED" in str(await client.closed())
 
 
-async def test_header_and_start_ok_in_one_write(proxy_pool: Proxies) -> None:
+async def test_a_handshake_sent_in_one_write_succeeds(proxy_pool: Proxies) -> None:
     async with Broker() as broker:
         with proxy_pool.borrow() as proxy:
             port = route(proxy, broker)

@@ -15,7 +15,7 @@ from support.proxy import Proxy
 pytestmark = pytest.mark.extended
 
 
-async def test_it_shows_what_the_proxy_does() -> None:
+async def test_the_page_shows_the_proxys_vhosts_backends_and_moves() -> None:
     at = free_port()
     async with Broker() as broker, httpx.AsyncClient(base_url=f"http://127.0.0.1:{at}") as browser:
         with Proxy("--metrics", str(at), workers=2) as proxy:

@@ -93,7 +93,7 @@ async def test_a_vhosts_sessions_are_cut_off_in_both() -> None:
         assert await old.reader.read() == await new.reader.read() == b""
 
 
-async def test_the_end_is_told_to_both() -> None:
+async def test_exit_closes_the_clients_of_predecessor_and_successor() -> None:
     async with running() as (proxy, _, port):
         old, _, new, _ = await old_and_new(proxy, port)
         await command(proxy, "EXIT")

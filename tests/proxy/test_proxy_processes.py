@@ -122,7 +122,7 @@ async def test_the_end_is_told_to_clients(how: str) -> None:
 
 
 @pytest.mark.extended
-async def test_who_does_not_answer_the_close_is_cut_off_after_the_drain_time() -> None:
+async def test_a_client_that_ignores_the_close_is_cut_off_after_the_drain_time() -> None:
     async with Broker() as broker:
         with Proxy() as proxy:
             port = route(proxy, broker)
@@ -135,7 +135,7 @@ async def test_who_does_not_answer_the_close_is_cut_off_after_the_drain_time() -
 
 
 @pytest.mark.extended
-async def test_the_supervisor_killed_its_workers_end_by_themselves() -> None:
+async def test_workers_exit_when_their_supervisor_is_killed() -> None:
     async with Broker() as broker:
         with Proxy(workers=2) as proxy:
             port = route(proxy, broker)
@@ -315,7 +315,7 @@ async def test_signal_usr2_starts_the_successor() -> None:
 
 
 @pytest.mark.extended
-async def test_nothing_to_take_over_is_said() -> None:
+async def test_a_take_over_without_a_running_proxy_fails() -> None:
     process = await asyncio.create_subprocess_exec(
         sys.executable, "-m", "ciphermq.proxy.main", "--control", "nowhere", "--take-over",
         stderr=asyncio.subprocess.PIPE,
@@ -339,7 +339,7 @@ async def test_a_control_socket_is_not_taken_from_a_running_proxy(proxy_pool: Pr
 
 
 @pytest.mark.extended
-async def test_out_of_descriptors_it_serves_whom_it_has() -> None:
+async def test_a_worker_survives_running_out_of_descriptors() -> None:
     async with Broker() as broker:
         with Proxy() as proxy:
             port = route(proxy, broker)

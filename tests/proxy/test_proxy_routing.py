@@ -70,7 +70,7 @@ def test_shares_stay_even_while_backends_come_and_go(farms: list[set[str]]) -> N
         assert max(first.values()) - min(first.values()) <= 2
 
 
-def test_the_share_of_one_that_fails_goes_to_all_others() -> None:
+def test_a_failing_backends_share_is_spread_over_all_others() -> None:
     """This holds even before the failure is known, when simultaneous sessions all run into it."""
     router = Router(_configuration("bad", "b", "c", "d"))
     landed = Counter(next(name for name in _names(router) if name != "bad") for _ in range(120))
@@ -78,7 +78,7 @@ def test_the_share_of_one_that_fails_goes_to_all_others() -> None:
     assert max(landed.values()) - min(landed.values()) <= 12
 
 
-def test_one_that_rests_is_tried_last_and_the_others_share_evenly() -> None:
+def test_a_backend_in_cooldown_is_tried_last_and_the_others_share_evenly() -> None:
     router = Router(_configuration("bad", "b", "c"))
     router.health.failed("bad", 0.0, "refused")
     routes = [_names(router, 0.5) for _ in range(40)]
@@ -86,7 +86,7 @@ def test_one_that_rests_is_tried_last_and_the_others_share_evenly() -> None:
     assert Counter(route[0] for route in routes) == {"b": 20, "c": 20}
 
 
-def test_with_all_of_them_down_all_are_tried_those_that_wake_soonest_first() -> None:
+def test_when_all_backends_are_down_the_earliest_cooldown_is_tried_first() -> None:
     router = Router(_configuration("a", "b", "c"))
     for name, when in (("b", 0.0), ("c", 0.1), ("a", 0.2)):
         router.health.failed(name, when)
@@ -103,12 +103,12 @@ def test_one_session_at_a_time_probes_a_backend_after_its_cooldown() -> None:
     assert Counter(_names(router, 3.0)[0] for _ in range(10)) == {"bad": 5, "b": 5}
 
 
-def test_a_drained_one_is_not_tried_at_all() -> None:
+def test_a_drained_backend_is_never_tried() -> None:
     router = Router(DrainBackend("a", True).apply(_configuration("a", "b")))
     assert {tuple(_names(router)) for _ in range(5)} == {("b",)}
 
 
-def test_those_at_home_come_before_those_elsewhere() -> None:
+def test_backends_in_the_local_datacenter_are_preferred() -> None:
     now = _configuration("far", "near", "also", datacenters=["dc2", "dc1", "dc1"])
     now = PartitionFarm("f", "datacenter-affinity").apply(SetDatacenter("dc1").apply(now))
     router = Router(now)
@@ -209,7 +209,7 @@ def test_a_vhost_mapped_to_a_backend_goes_there_even_while_it_rests() -> None:
     assert [one.name for one in router.choose("v", _CLIENT, 0.1)] == ["a"]
 
 
-def test_fewest_sessions_first() -> None:
+def test_least_connections_prefers_the_backend_with_fewest_sessions() -> None:
     router = Router(_configuration("a", "b", "c", selector="least-connections"))
     for name in ("a", "a", "b"):
         router.opened(name)
@@ -331,13 +331,13 @@ def test_a_users_own_selector_that_fails_costs_its_order_not_the_session(selecto
 
 
 @pytest.mark.usefixtures("users_own")
-def test_a_name_of_ours_stays_ours() -> None:
+def test_a_plug_in_cannot_replace_a_built_in_selector() -> None:
     asking = Asking("/", _CLIENT, {})
     assert SELECTORS.find("round-robin")(0).order([_backend("a")], asking) == [_backend("a")]
 
 
 @pytest.mark.usefixtures("users_own")
-def test_a_users_own_policy() -> None:
+def test_a_users_policy_orders_backends_and_its_errors_are_logged() -> None:
     now = PartitionFarm("f", "by-name").apply(_configuration("a", "b", "c"))
     assert {_names(Router(now, start=start))[0] for start in range(6)} == {"c"}
     complaints: list[str] = []
@@ -346,7 +346,7 @@ def test_a_users_own_policy() -> None:
     assert complaints
 
 
-def test_an_unknown_selector_is_refused_with_those_there_are() -> None:
+def test_an_unknown_selector_is_refused_with_the_valid_names() -> None:
     with pytest.raises(ProxyError, match=r"'fastest'.*client-hash, least-connections, round-robin"):
         SELECTORS.find("fastest")
 

@@ -446,7 +446,7 @@ def _listens(control: str) -> bool:
         return not sock.connect_ex(control)
 
 
-async def test_amqpprox_is_started_as_its_scripts_do() -> None:
+async def test_amqpprox_starts_with_its_original_options() -> None:
     port = free_port()
     async with Broker() as broker:
         with tempfile.TemporaryDirectory(prefix="ciphermq-proxy-") as folder:
@@ -495,7 +495,7 @@ async def test_amqpprox_is_started_as_its_scripts_do() -> None:
         (["-v", "6"], 3, "Console log verbosity must be between 0 and 5"),
     ],
 )
-async def test_amqpprox_answers_nonsense_as_it_did(
+async def test_amqpprox_answers_bad_arguments_like_the_original(
     arguments: list[str], code: int, text: str
 ) -> None:
     got, output, _ = await run(*arguments, program="amqpprox")
@@ -503,7 +503,7 @@ async def test_amqpprox_answers_nonsense_as_it_did(
     assert text in output
 
 
-async def test_a_configuration_that_is_wrong_is_said(tmp_path: Path) -> None:
+async def test_a_wrong_configuration_stops_the_start_and_is_named(tmp_path: Path) -> None:
     config = tmp_path / "proxy.toml"
     config.write_text("datacentre = 'x'")
     code, _, errors = await run("--config", str(config), "--control", str(tmp_path / "control"))
@@ -512,7 +512,7 @@ async def test_a_configuration_that_is_wrong_is_said(tmp_path: Path) -> None:
     assert not (tmp_path / "control").exists()
 
 
-async def test_a_busy_port_at_the_start_is_said(tmp_path: Path) -> None:
+async def test_a_busy_port_stops_the_start_and_is_named(tmp_path: Path) -> None:
     with socket.create_server(("127.0.0.1", 0)) as other:
         port = other.getsockname()[1]
         config = tmp_path / "proxy.toml"

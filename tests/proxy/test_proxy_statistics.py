@@ -80,7 +80,7 @@ def test_a_second_is_the_difference_of_two_sums(
     assert left.overall.bytes_sent == now.overall.bytes_sent
 
 
-def test_sources_are_only_so_many(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_sources_beyond_the_limit_are_counted_together(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(proxy_limits, "PROXY_SOURCES", 3)
     tally = StatTotals()
     for number in range(9):
@@ -90,7 +90,7 @@ def test_sources_are_only_so_many(monkeypatch: pytest.MonkeyPatch) -> None:
     assert tally.overall.graceful == 9
 
 
-def test_vhosts_are_only_so_many(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_vhosts_beyond_the_limit_count_only_in_the_total(monkeypatch: pytest.MonkeyPatch) -> None:
     """With a default farm, a client may name any vhost."""
     monkeypatch.setattr(proxy_limits, "PROXY_VHOSTS", 3)
     tally = StatTotals()
@@ -133,7 +133,7 @@ def test_lines_are_found_by_name() -> None:
     assert list(everything["sources"]) == ["host"]
 
 
-def test_text_is_amqpproxs() -> None:
+def test_the_text_format_matches_amqpprox() -> None:
     counts = Counts(bytes_received=512, bytes_sent=3_500_000, graceful=2, frames_received=4)
     it = snapshot((counts, StatKeys("/", "", "", "")))
     line = (
@@ -150,13 +150,13 @@ def test_text_is_amqpproxs() -> None:
 
 
 @pytest.mark.parametrize("what", ["", "vhost", "vhost=", "nonsense", "other=x", "overall=x"])
-def test_what_there_is_not_is_none(what: str) -> None:
+def test_an_unknown_format_or_filter_gives_none(what: str) -> None:
     assert show("json", what) is None
     assert show("xml", "overall") is None
 
 
 @given(st.text(max_size=20))
-def test_a_name_can_not_break_a_statsd_line(name: str) -> None:
+def test_a_name_cannot_break_a_statsd_line(name: str) -> None:
     it = snapshot((Counts(active=1), StatKeys(name or "x", "", name, name)))
     for line in datagrams(it, per_source=True):
         text = line.decode("utf-8", "surrogatepass")
@@ -277,7 +277,7 @@ async def test_readers_share_one_round_of_questions() -> None:
     assert asked == done  # without a listener, no worker is asked
 
 
-async def test_a_process_that_can_not_look_at_itself_ends_no_statistics() -> None:
+async def test_a_process_that_cannot_look_at_itself_ends_no_statistics() -> None:
     """A process that has run out of descriptors can't read its own usage for a while."""
     asked = 0
 

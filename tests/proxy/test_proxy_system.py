@@ -40,7 +40,7 @@ def mode(path: Path) -> int:
 
 
 @pytest.mark.parametrize(("umask", "expected"), [(0o022, 0o750), (0o002, 0o770), (0o077, 0o700)])
-def test_only_its_user_may_steer_it(path: Path, umask: int, expected: int) -> None:
+def test_the_control_socket_has_a_restricted_mode(path: Path, umask: int, expected: int) -> None:
     former = os.umask(umask)
     try:
         with claim_control(path):
@@ -64,13 +64,15 @@ def test_a_file_is_not_replaced(path: Path) -> None:
     assert path.read_text() == "mine"
 
 
-def test_a_path_that_can_not_be_is_said(path: Path) -> None:
+def test_an_unusable_control_path_is_named(path: Path) -> None:
     path.write_text("a file")
     with pytest.raises(ListenFailed, match="control/below"):
         claim_control(path / "below")
 
 
-def test_systemd_is_told(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_notify_reaches_systemd_and_tolerates_its_absence(
+    path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     notify("READY=1")  # no notification socket is set
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as manager:
         manager.bind(str(path))
@@ -150,7 +152,7 @@ async def test_hup_while_it_starts_reloads_afterwards(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("number", [signal.SIGHUP, signal.SIGUSR2])
-def test_a_signal_to_reload_or_restart_while_it_ends(number: signal.Signals) -> None:
+def test_a_reload_or_restart_signal_does_not_disturb_a_shutdown(number: signal.Signals) -> None:
     with Proxy() as proxy:
         proxy("EXIT")
         while proxy.process.poll() is None:
@@ -159,7 +161,7 @@ def test_a_signal_to_reload_or_restart_while_it_ends(number: signal.Signals) -> 
         assert proxy.process.returncode == 0
 
 
-def test_it_ends_in_order_when_its_terminal_is_closed(tmp_path: Path) -> None:
+def test_the_proxy_exits_cleanly_when_its_terminal_is_closed(tmp_path: Path) -> None:
     words = ("--control", tmp_path / "control", "--workers", "1")
     with Terminal(*words, cwd=tmp_path, module="ciphermq.proxy.main") as terminal:
         terminal.expect("ciphermq-proxy ready")
@@ -182,7 +184,7 @@ def has_ended(pid: int) -> bool:
         return True
 
 
-async def test_asked_twice_it_ends_at_once() -> None:
+async def test_a_second_stop_request_ends_the_proxy_at_once() -> None:
     async with Broker() as broker:
         with Proxy() as proxy:
             port = route(proxy, broker)

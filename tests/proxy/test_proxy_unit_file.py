@@ -10,7 +10,7 @@ from ciphermq.cli.main import run
 from support.systemd import USER, verified
 
 
-def test_the_unit_and_the_commands_that_start_it(
+def test_install_writes_the_unit_and_prints_the_commands_that_start_it(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     words = ["service", "install", "proxy", "--name", "amqp", "--directory", str(tmp_path)]
@@ -43,6 +43,6 @@ def test_the_proxy_can_save_its_configuration_in_a_directory_of_its_own(
     assert ("CONFIG SAVE" in said.err) != is_own
 
 
-def test_a_directory_that_can_not_be_written(capsys: pytest.CaptureFixture[str]) -> None:
+def test_an_unwritable_unit_directory_is_reported(capsys: pytest.CaptureFixture[str]) -> None:
     assert run(["service", "install", "proxy", "--directory", "/no/such"]) == 2
     assert "/no/such/ciphermq-proxy.service" in capsys.readouterr().err

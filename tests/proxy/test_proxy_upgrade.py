@@ -49,7 +49,9 @@ async def proxy(installation: Installation) -> AsyncIterator[Proxy]:
             await until_async(lambda: not proxy.socket.exists())
 
 
-async def test_a_client_stays_connected(proxy: Proxy, installation: Installation) -> None:
+async def test_a_client_stays_connected_through_an_upgrade(
+    proxy: Proxy, installation: Installation
+) -> None:
     async with Broker() as broker:
         port = await asyncio.to_thread(route, proxy, broker)
         await command(proxy, "TIMEOUT", "SET", "drain", "0.5")

@@ -61,7 +61,7 @@ def answered() -> Iterator[Answered]:
 
 
 @in_c
-def test_what_is_expected_is_answered(answered: Answered) -> None:
+def test_expected_handshake_steps_are_answered_in_c(answered: Answered) -> None:
     answered.answers()  # no data has arrived yet
     assert answered.say(HEADER) == START
     assert answered.say(LOGIN) == TUNE
@@ -78,7 +78,7 @@ def test_what_is_expected_is_answered(answered: Answered) -> None:
 
 
 @in_c
-def test_all_at_once_is_answered_too(answered: Answered) -> None:
+def test_handshake_steps_in_one_read_are_all_answered(answered: Answered) -> None:
     assert answered.say(HEADER + LOGIN + tune_ok()) == START + TUNE
     assert answered.left == [(tune_ok(), b"")]
 
@@ -135,7 +135,7 @@ def test_bytes_are_compared_one_by_one() -> None:
 
 
 @in_c
-def test_the_end_and_errors_are_told_of(answered: Answered) -> None:
+def test_end_of_stream_and_errors_are_passed_to_python(answered: Answered) -> None:
     answered.client.close()
     answered.answers()
     assert answered.left == [(0, b"")]

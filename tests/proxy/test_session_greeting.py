@@ -128,7 +128,7 @@ async def test_a_client_may_leave_while_brokers_are_asked() -> None:
         await rig.over()
 
 
-def test_of_several_brokers_the_least_is_said() -> None:
+def test_the_greeting_has_the_lowest_version_and_limits_of_all_brokers() -> None:
     names = ("old", "new", "unused", "drained")
     backends = {
         name: Backend(name=name, datacenter="", host=name, port=1, drained=name == "drained")

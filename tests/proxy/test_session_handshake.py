@@ -198,7 +198,7 @@ async def test_the_gate_may_replace_credentials_and_name() -> None:
         assert name.startswith("host.example:")
 
 
-async def test_what_the_gate_is_told_of_a_client() -> None:
+async def test_the_gate_gets_a_clients_details_with_credentials_hidden_from_repr() -> None:
     async with Rig() as rig:
         rig.admission.refusal = Refusal(530, "NOT_ALLOWED - vhost 'x' is not mapped")
         said = start_ok(text(b"connection_name", b"my app"))

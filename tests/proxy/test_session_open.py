@@ -266,7 +266,7 @@ async def test_a_wrong_end_of_a_frame_that_has_begun_leaves_a_bare_end() -> None
         await rig.over()
 
 
-async def test_both_hostile_at_the_same_time() -> None:
+async def test_garbage_from_both_sides_ends_the_session_once() -> None:
     async with Rig(timeouts=ProxyTimeouts(close_ok=SOON)) as rig:
         client, broker = await rig.opened()
         client.send(b"x" * 100_000)
@@ -436,7 +436,7 @@ async def test_a_graceful_disconnect_does_not_wait_for_ever(silent: str) -> None
         assert rig.endings == ["graceful"]
 
 
-async def test_a_broker_lost_during_a_graceful_disconnect() -> None:
+async def test_a_disconnect_stays_graceful_when_the_broker_is_lost() -> None:
     async with Rig() as rig:
         client, broker = await rig.opened()
         only(rig).disconnect_graceful()

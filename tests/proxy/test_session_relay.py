@@ -102,7 +102,7 @@ def test_a_long_header_passes(relayed: Relayed) -> None:
 
 
 @in_c
-def test_the_first_close_is_told_of(relayed: Relayed) -> None:
+def test_only_the_first_close_is_reported_to_python(relayed: Relayed) -> None:
     relayed.say(PUBLISH + CLOSE)
     relayed.say(methods.CLOSE_OK)
     size = len(PUBLISH + CLOSE)
@@ -112,7 +112,7 @@ def test_the_first_close_is_told_of(relayed: Relayed) -> None:
 
 
 @in_c
-def test_the_end_and_lost_connections_are_told_of(relayed: Relayed) -> None:
+def test_end_of_stream_and_lost_connections_are_reported_to_python(relayed: Relayed) -> None:
     relayed.broker.close()
     relayed.say(PUBLISH)
     relayed.client.close()
@@ -125,7 +125,7 @@ def test_the_end_and_lost_connections_are_told_of(relayed: Relayed) -> None:
 
 
 @in_c
-def test_a_side_that_accepts_no_more_is_told_of(relayed: Relayed) -> None:
+def test_a_partial_write_is_reported_to_python(relayed: Relayed) -> None:
     said = frame(3, 1, bytes(900))
     while not relayed.left:
         relayed.say(said)

@@ -222,7 +222,7 @@ async def test_a_certificate_of_another_ca_is_refused_with_the_alert(
 
 
 @pytest.mark.parametrize("said", [b"", b"\x16\x03\x01\x02", HEADER])
-async def test_a_tls_handshake_that_is_none_ends_soon(
+async def test_a_malformed_tls_handshake_ends_the_session(
     certificates: Certificates, said: bytes
 ) -> None:
     brief = ProxyTimeouts(ingress_tls=SOON, close_ok=SOON)
@@ -233,7 +233,7 @@ async def test_a_tls_handshake_that_is_none_ends_soon(
         assert HEADER not in await client.end()
 
 
-async def test_a_client_that_was_reset_before_its_tls_handshake_ends(
+async def test_a_reset_before_the_tls_handshake_ends_the_session(
     certificates: Certificates,
 ) -> None:
     async with Rig(ingress=settings(certificates), timeouts=ProxyTimeouts(ingress_tls=900)) as rig:
@@ -392,7 +392,9 @@ async def test_a_proxy_header_says_who_the_client_is(version: int) -> None:
         assert (opening.client, opening.client_port) == ("192.0.2.7", 50_000)
 
 
-async def test_a_proxy_header_in_chunks_and_then_tls(certificates: Certificates) -> None:
+async def test_tls_works_after_a_proxy_header_that_came_in_chunks(
+    certificates: Certificates,
+) -> None:
     """The proxy must not read past the header, or TLS would miss those bytes."""
     async with Rig(proxy_header=True, ingress=settings(certificates)) as rig:
         broker = await rig.broker()
@@ -442,7 +444,7 @@ def has_ipv6() -> bool:
 
 @pytest.mark.skipif(not has_ipv6(), reason="this machine has no IPv6")
 @pytest.mark.parametrize("version", [0, 1, 2])
-async def test_ipv6_on_both_sides(version: int) -> None:
+async def test_ipv6_works_on_both_sides(version: int) -> None:
     async with Rig(host="::1") as rig:
         broker = await rig.broker(host="::1", proxy_protocol=version)
         client = await rig.client()

@@ -31,7 +31,7 @@ async def heard(worker: int, message: Any) -> None:
     return None
 
 
-async def test_all_are_asked_before_anything_is_awaited() -> None:
+async def test_all_workers_are_asked_before_any_answer_is_awaited() -> None:
     """A change is sent to the workers that exist when it is made. Later workers start with it."""
     crew = WorkerPool(2, beginning, heard, lambda _: None)
     await crew.start()

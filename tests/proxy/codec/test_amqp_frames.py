@@ -165,7 +165,7 @@ def taken(parts: list[bytes]) -> list[object]:
 
 
 @given(data=damaged(), sizes=cuts, header_limit=st.sampled_from([0, LIMIT * 2, 0xFFFF_FFFF]))
-def test_both_languages_know_the_same_after_every_part(
+def test_c_and_python_scanners_agree_after_every_chunk(
     data: bytes, sizes: list[int], header_limit: int
 ) -> None:
     found = []
@@ -228,7 +228,9 @@ def test_one_wrong_byte_is_found_among_hundreds_of_frames(
 
 
 @pytest.mark.parametrize("pattern", PATTERNS)
-def test_little_is_walked(pattern: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_scanner_walks_only_a_small_part_of_a_long_chunk(
+    pattern: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """The scanner is fast because it walks only the ends of a long chunk."""
     stream = bytearray(PATTERNS[pattern] * 10)
     scanner, walked = Scanner(LIMIT), []
@@ -283,7 +285,7 @@ def test_the_greatest_frame_is_taken(size: int) -> None:
     ],
 )
 @pytest.mark.parametrize("cut", [1, 7, 8, 9, 100_000])
-def test_what_is_no_frame(data: bytes, says: str, cut: int) -> None:
+def test_a_malformed_frame_is_a_frame_error(data: bytes, says: str, cut: int) -> None:
     good = frame(3, 1, b"good")
     parts = in_chunks(good + data, [cut] * (len(data) // cut + 20))
     with pytest.raises(AmqpFault, match=says) as caught:
@@ -294,7 +296,7 @@ def test_what_is_no_frame(data: bytes, says: str, cut: int) -> None:
     assert caught.value.reply == frames.FRAME_ERROR
 
 
-def test_good_says_where_the_bad_frame_begins() -> None:
+def test_the_scanner_reports_where_a_bad_frame_begins() -> None:
     good = frame(3, 1, b"good") * 3
     scanner = Scanner()
     with pytest.raises(AmqpFault):

@@ -98,7 +98,9 @@ def test_any_cut_gives_the_same_steps_as_a_client(sizes: list[int], extra: bytes
 
 
 @pytest.mark.parametrize(("state", "which"), list(itertools.product(WAITING, ConnectionMethod)))
-def test_every_state_with_every_method(state: HandshakeState, which: ConnectionMethod) -> None:
+def test_each_state_accepts_only_the_methods_in_its_table(
+    state: HandshakeState, which: ConnectionMethod
+) -> None:
     """What the table has happens; all else is refused with a code and a pattern."""
     handshake = in_state(state)
     handshake.feed(spoken(which))
@@ -160,7 +162,9 @@ def test_heartbeats_change_nothing(state: HandshakeState) -> None:
         (START_OK[:-1] + b"\0", 501, "FRAME_ERROR .*byte 0"),
     ],
 )
-def test_hostile_frames_have_codes_and_sentences(said: bytes, reply: int, pattern: str) -> None:
+def test_a_hostile_frame_is_refused_with_a_reply_code_and_a_reason(
+    said: bytes, reply: int, pattern: str
+) -> None:
     handshake = in_state(HandshakeState.START_OK)
     handshake.feed(said)
     with pytest.raises(AmqpFault, match=pattern) as caught:
@@ -178,7 +182,7 @@ def test_hostile_frames_have_codes_and_sentences(said: bytes, reply: int, patter
         (b"\0", "not AMQP"),
     ],
 )
-def test_what_is_not_amqp_is_said_so(said: bytes, pattern: str) -> None:
+def test_another_protocol_raises_not_amqp(said: bytes, pattern: str) -> None:
     handshake = Handshake(AmqpRole.BROKER)
     handshake.feed(said)
     with pytest.raises(NotAmqp, match=pattern):

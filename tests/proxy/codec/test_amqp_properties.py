@@ -86,7 +86,7 @@ def test_fields_are_left_out_by_name_and_the_others_stay_byte_by_byte() -> None:
         assert by_name(left).keys() == by_name(EVERY_TYPE).keys() - {name}
 
 
-def test_so_many_properties_are_refused_that_they_cost_more_than_their_bytes() -> None:
+def test_more_than_1024_client_properties_are_refused() -> None:
     most = b"".join(short(number.to_bytes(2, "big")) + b"V" for number in range(AMQP_FIELDS))
     assert len(properties.read_start_ok(payload(start_ok(most))).fields) == AMQP_FIELDS
     with pytest.raises(AmqpFault, match="more than 1024 client properties") as caught:
@@ -148,7 +148,7 @@ def test_bytes_behind_a_start_ok_are_refused() -> None:
         properties.read_start_ok(payload(start_ok()) + b"x")
 
 
-def test_text_fields_and_capabilities() -> None:
+def test_text_fields_and_capabilities_are_read_by_name() -> None:
     table = text(b"connection_name", "Büro".encode()) + CAPABLE
     found = by_name(table)
     assert properties.text_field(found, b"connection_name") == "Büro"
@@ -167,14 +167,14 @@ def test_no_representation_shows_a_password() -> None:
     assert "secret" not in f"{read} {[read]}"
 
 
-def test_open_and_tune_ok_and_close() -> None:
+def test_open_and_close_are_parsed_and_a_vhost_must_be_utf8() -> None:
     assert properties.read_open(payload(open_("Büro".encode()))) == "Büro"
     with pytest.raises(AmqpFault, match="not UTF-8"):
         properties.read_open(payload(open_(b"\xff\xfe")))
     assert properties.read_close(payload(methods.close(320, "why"))) == (320, "why")
 
 
-def test_the_proxys_own_methods() -> None:
+def test_pamqp_reads_the_proxys_start_and_tune() -> None:
     _, _, made = unmarshal(methods.start("PLAIN", "EXTERNAL"))
     assert isinstance(made, commands.Connection.Start)
     assert (made.version_major, made.version_minor) == (0, 9)

@@ -34,7 +34,7 @@ def test_the_numbers_are_read_and_replaced() -> None:
         ((0, 0, 5), (128, 32_768, 60), (0, 0, 5)),  # the client took more than it was offered
     ],
 )
-def test_what_a_broker_allows_less_of(
+def test_tuning_is_fitted_to_what_the_broker_allows(
     agreed: tuple[int, int, int], allowed: tuple[int, int, int], fitted: tuple[int, int, int]
 ) -> None:
     assert tuning.fit(Tune(*agreed), OFFERED, Tune(*allowed)) == fitted

@@ -52,7 +52,7 @@ _TWO = (
 # --- BACKEND, FARM, MAP, DATACENTER ------------------------------------------------------------
 
 
-async def test_backends(proxy: RecordingProxy) -> None:
+async def test_added_backends_are_printed_as_text_and_json(proxy: RecordingProxy) -> None:
     await _silently(
         proxy,
         "BACKEND ADD rmq1 dc1 127.0.0.1 5672",
@@ -102,7 +102,7 @@ async def test_two_kinds_of_proxy_header_are_refused(proxy: RecordingProxy) -> N
     assert "SEND-PROXY or SEND-PROXY-V2" in await _say(proxy, line)
 
 
-async def test_health(proxy: RecordingProxy) -> None:
+async def test_backend_health_shows_the_state_of_each_backend(proxy: RecordingProxy) -> None:
     proxy.known_health = {
         "down1": {"state": "resting", "failures": 3, "rest": 3.6, "error": "refused"},
         "six": {"state": "due", "failures": 1, "rest": 0.0, "error": "no Start"},
@@ -116,7 +116,7 @@ async def test_health(proxy: RecordingProxy) -> None:
 
 
 @pytest.mark.extended
-async def test_farms(proxy: RecordingProxy) -> None:
+async def test_farm_commands_change_and_print_farms(proxy: RecordingProxy) -> None:
     await _silently(
         proxy,
         *_TWO,
@@ -146,7 +146,7 @@ async def test_farms(proxy: RecordingProxy) -> None:
     }
 
 
-async def test_maps(proxy: RecordingProxy) -> None:
+async def test_map_commands_change_and_print_the_routes_of_vhosts(proxy: RecordingProxy) -> None:
     await _silently(
         proxy,
         "MAP BACKEND vb rmq1",
@@ -168,7 +168,7 @@ async def test_maps(proxy: RecordingProxy) -> None:
     assert proxy.configuration.default is None
 
 
-async def test_datacenter(proxy: RecordingProxy) -> None:
+async def test_the_datacenter_is_set_printed_and_unset(proxy: RecordingProxy) -> None:
     assert await _say(proxy, "DATACENTER SET dc1", "DATACENTER PRINT") == "dc1\n"
     assert await _say(proxy, "--json DATACENTER PRINT") == '{"datacenter": "dc1"}\n'
     assert await _say(proxy, "DATACENTER UNSET", "DATACENTER PRINT") == "\n"
@@ -177,7 +177,7 @@ async def test_datacenter(proxy: RecordingProxy) -> None:
 # --- LISTEN, TLS, LIMIT, AUTH, TIMEOUT ---------------------------------------------------------
 
 
-async def test_listening(proxy: RecordingProxy) -> None:
+async def test_listeners_are_started_printed_and_stopped(proxy: RecordingProxy) -> None:
     await _silently(
         proxy,
         "LISTEN START 5672",
@@ -196,7 +196,9 @@ async def test_listening(proxy: RecordingProxy) -> None:
     assert await _say(proxy, "LISTEN PRINT") == ""
 
 
-async def test_tls(proxy: RecordingProxy, certificates: Certificates) -> None:
+async def test_tls_settings_are_set_printed_and_removed(
+    proxy: RecordingProxy, certificates: Certificates
+) -> None:
     chain, key = certificates.directory / "server.crt", certificates.directory / "server.key"
     await _silently(
         proxy,
@@ -245,7 +247,7 @@ async def test_a_chain_and_a_key_must_fit(
     await _silently(proxy, f"TLS INGRESS KEY_FILE {other}.key", "LISTEN START_SECURE 5672")
 
 
-async def test_ciphers(proxy: RecordingProxy) -> None:
+async def test_ciphers_are_listed_and_an_unknown_cipher_is_refused(proxy: RecordingProxy) -> None:
     shown = await _say(proxy, "TLS EGRESS CIPHERS PRINT")
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     names = [suite["name"] for suite in context.get_ciphers()]
@@ -276,7 +278,7 @@ async def test_files_that_are_not_what_they_should_be_are_refused(
     assert proxy.configuration == Configuration()
 
 
-async def test_limits(proxy: RecordingProxy) -> None:
+async def test_limits_are_set_printed_and_removed(proxy: RecordingProxy) -> None:
     assert await _say(proxy, "LIMIT PRINT") == "No limits are set.\n"
     assert await _say(proxy, "LIMIT PRINT /") == "No limits hold for vhost /.\n"
     await _silently(
@@ -324,7 +326,9 @@ async def test_limits(proxy: RecordingProxy) -> None:
     assert await _say(proxy, "LIMIT PRINT") == "CONN_RATE DEFAULT: 100 connections a second\n"
 
 
-async def test_authentication(proxy: RecordingProxy, tmp_path: Path) -> None:
+async def test_authentication_settings_are_printed_without_the_password(
+    proxy: RecordingProxy, tmp_path: Path
+) -> None:
     assert await _say(proxy, "AUTH PRINT") == "ALWAYS_ALLOW\n"
     secret = tmp_path / "password"
     secret.write_text("hunter2\n")
@@ -346,7 +350,7 @@ async def test_authentication(proxy: RecordingProxy, tmp_path: Path) -> None:
     assert await _say(proxy, "AUTH PRINT") == "ALWAYS_ALLOW\n"
 
 
-async def test_timeouts(proxy: RecordingProxy) -> None:
+async def test_timeouts_are_set_printed_and_reset(proxy: RecordingProxy) -> None:
     usual = await _say(proxy, "TIMEOUT PRINT")
     assert "header = 10\n" in usual
     shown = await _say(proxy, "TIMEOUT SET HEADER 2.5", "TIMEOUT PRINT")
@@ -360,7 +364,7 @@ async def test_timeouts(proxy: RecordingProxy) -> None:
 # --- VHOST, SESSION, CONN ----------------------------------------------------------------------
 
 
-async def test_vhosts(proxy: RecordingProxy) -> None:
+async def test_vhost_commands_pause_unpause_and_disconnect(proxy: RecordingProxy) -> None:
     await _silently(
         proxy,
         "VHOST PAUSE v",
@@ -376,7 +380,7 @@ async def test_vhosts(proxy: RecordingProxy) -> None:
     assert proxy.acts == [("v", "backend_disconnect"), ("v", "force_disconnect")]
 
 
-async def test_sessions(proxy: RecordingProxy) -> None:
+async def test_conn_lists_the_sessions(proxy: RecordingProxy) -> None:
     assert await _say(proxy, "CONN") == ""
     proxy.known_sessions = [
         {"id": 1, "vhost": "/", "disconnected": False, "paused": True, "inBytes": 12},
@@ -407,7 +411,9 @@ async def test_sessions(proxy: RecordingProxy) -> None:
 
 
 @pytest.mark.parametrize("what", ["", "all", "overall", "process", "bufferpool", "vhost=/"])
-async def test_listening_to_statistics(proxy: RecordingProxy, what: str) -> None:
+async def test_stat_listen_streams_statistics_as_text_or_json(
+    proxy: RecordingProxy, what: str
+) -> None:
     for line, is_json in (
         (f"STAT LISTEN json {what}", True),
         (f"STAT LISTEN Human {what}", False),
@@ -430,7 +436,7 @@ async def test_statistics_of_nothing_are_refused(proxy: RecordingProxy) -> None:
         assert re.search(f"'{what}'.*overall.*vhost=V", answer)
 
 
-async def test_sending_statistics(proxy: RecordingProxy) -> None:
+async def test_statsd_targets_are_set_printed_and_removed(proxy: RecordingProxy) -> None:
     assert await _say(proxy, "STAT PRINT") == "STOP SEND\nDISABLE PER-SOURCE\n"
     await _silently(proxy, "STAT SEND 127.0.0.1 8125", "stat enable per-source")
     assert await _say(proxy, "STAT PRINT") == "SEND 127.0.0.1 8125\nENABLE PER-SOURCE\n"
@@ -448,7 +454,7 @@ async def test_sending_statistics(proxy: RecordingProxy) -> None:
     assert await _say(proxy, "STAT PRINT") == "STOP SEND\nDISABLE PER-SOURCE\n"
 
 
-async def test_metrics(proxy: RecordingProxy) -> None:
+async def test_the_metrics_listener_is_started_printed_and_stopped(proxy: RecordingProxy) -> None:
     assert await _say(proxy, "METRICS PRINT") == "STOP\n"
     shown = await _say(proxy, "METRICS START 9100", "METRICS PRINT")
     assert shown == "START 9100 ADDRESS 127.0.0.1\n"
@@ -458,7 +464,7 @@ async def test_metrics(proxy: RecordingProxy) -> None:
     assert await _say(proxy, "--json METRICS PRINT") == "null\n"
 
 
-async def test_logging_and_names(proxy: RecordingProxy) -> None:
+async def test_log_and_maphostname_change_the_configuration(proxy: RecordingProxy) -> None:
     await _silently(proxy, "LOG CONSOLE 5", "LOG FILE 0", "MAPHOSTNAME DNS")
     now = proxy.configuration
     assert (now.console_level, now.file_level, now.hostnames) == (5, 0, True)
@@ -466,7 +472,7 @@ async def test_logging_and_names(proxy: RecordingProxy) -> None:
     assert not proxy.configuration.hostnames
 
 
-async def test_the_configuration_is_kept_compared_and_taken_back(proxy: RecordingProxy) -> None:
+async def test_the_configuration_is_saved_compared_and_reloaded(proxy: RecordingProxy) -> None:
     assert proxy.config_file is not None
     assert (await _say(proxy, "CONFIG RELOAD")).endswith("doesn't exist: CONFIG SAVE writes it.\n")
     await _silently(proxy, *_TWO, "MAP BACKEND / rmq1", "CONFIG SAVE", "CONFIG DIFF")
@@ -519,7 +525,7 @@ async def test_addresses_are_looked_up_for_a_loaded_configuration() -> None:
     assert looked_up["c"].address == looked_up["d"].address == ""
 
 
-async def test_exit(proxy: RecordingProxy) -> None:
+async def test_exit_stops_the_proxy_and_can_set_the_drain_timeout(proxy: RecordingProxy) -> None:
     await _silently(proxy, "exit")
     assert proxy.left
     assert proxy.configuration == Configuration()
@@ -527,12 +533,12 @@ async def test_exit(proxy: RecordingProxy) -> None:
     assert proxy.configuration.timeouts == {"drain": 2.5}
 
 
-async def test_restart(proxy: RecordingProxy) -> None:
+async def test_the_restart_command_restarts_the_proxy(proxy: RecordingProxy) -> None:
     await _silently(proxy, "RESTART")
     assert proxy.restarted
 
 
-async def test_help_and_what_is_no_command(proxy: RecordingProxy) -> None:
+async def test_an_unknown_command_is_answered_with_help(proxy: RecordingProxy) -> None:
     shown = await _say(proxy, "HELP")
     assert shown == help_text() == await _say(proxy, "FROBNICATE now") == await _say(proxy, "")
     verbs = [line.split()[0] for line in shown.splitlines()]
@@ -544,7 +550,7 @@ async def test_help_and_what_is_no_command(proxy: RecordingProxy) -> None:
     assert possible == [line for line in shown.splitlines() if line.startswith("MAP ")]
 
 
-async def test_a_command_waits_for_no_end_of_others_changes(
+async def test_a_wrong_name_is_reported_while_others_keep_changing_the_configuration(
     proxy: RecordingProxy, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Some script changes something at any time, and a wrong name is to be told all the same."""

@@ -66,7 +66,7 @@ async def test_a_script_is_done_to_its_end(tmp_path: Path) -> None:
         writer.close()
 
 
-async def test_the_status_comes_after_the_answer_for_those_that_ask(tmp_path: Path) -> None:
+async def test_the_status_option_appends_a_status_to_the_answer(tmp_path: Path) -> None:
     async with _served(RecordingProxy(), tmp_path) as said:
         assert await said(b"--status DATACENTER SET dc1\n") == b"\x000"
         assert await said(b"--status DATACENTER PRINT\n") == b"dc1\n\x000"
@@ -77,7 +77,7 @@ async def test_the_status_comes_after_the_answer_for_those_that_ask(tmp_path: Pa
         assert (await said(b"--status WHAT\n")) == help_text().encode() + b"\x003"
 
 
-async def test_a_line_may_end_with_the_stream_and_be_spoken_by_one_that_says_no_more(
+async def test_a_command_without_a_newline_is_answered_at_end_of_stream(
     tmp_path: Path,
 ) -> None:
     async with _served(RecordingProxy(), tmp_path):
@@ -100,7 +100,7 @@ async def test_a_line_that_is_too_long_is_refused(tmp_path: Path) -> None:
 
 
 @pytest.mark.usefixtures("virtual_time")
-async def test_one_that_never_finishes_its_line_is_left_and_disturbs_nobody(
+async def test_an_unfinished_line_times_out_and_blocks_no_other_client(
     tmp_path: Path,
 ) -> None:
     async with _served(RecordingProxy(), tmp_path, max_wait=0.2) as said:
@@ -113,7 +113,7 @@ async def test_one_that_never_finishes_its_line_is_left_and_disturbs_nobody(
 
 
 @pytest.mark.usefixtures("virtual_time")
-async def test_one_that_does_not_read_is_left(tmp_path: Path) -> None:
+async def test_a_client_that_does_not_read_is_disconnected(tmp_path: Path) -> None:
     class Wordy(RecordingProxy):
         async def sessions(self) -> list[Mapping[str, object]]:
             return [{"id": 1, "vhost": "v" * 2_000_000}]
@@ -156,7 +156,7 @@ async def test_many_at_once_are_all_answered(tmp_path: Path) -> None:
     assert len(proxy.configuration.maps) == count
 
 
-async def test_more_than_have_places_wait_for_one(
+async def test_a_client_beyond_the_limit_waits_for_a_free_slot(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(limits, "PROXY_CONTROL_CLIENTS", 1)
@@ -172,7 +172,7 @@ async def test_more_than_have_places_wait_for_one(
         assert await waiting == b"\n"
 
 
-async def test_a_fault_in_a_command_is_told_and_ends_nothing(
+async def test_an_exception_in_a_command_is_reported_and_the_proxy_goes_on(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     class Faulty(RecordingProxy):

@@ -41,14 +41,14 @@ def _spoken(text: str) -> list[str]:
 
 
 @given(st.binary())
-def test_any_bytes_are_words(line: bytes) -> None:
+def test_any_bytes_are_parsed_into_words(line: bytes) -> None:
     parsed = parse_line(line)
     assert parsed == parse_line(line)
     assert all(isinstance(word, str) for word in parsed.words)
 
 
 @given(st.lists(st.one_of(st.sampled_from(_known), st.text(), st.binary().map(str)), max_size=8))
-def test_any_words_are_a_command_or_a_sentence(words: list[str]) -> None:
+def test_any_words_give_a_command_or_a_proxy_error(words: list[str]) -> None:
     with contextlib.suppress(ProxyError):
         found, call = understand(tuple(words))
         assert found in RULES
@@ -162,7 +162,7 @@ def test_an_option_without_its_argument_is_not_understood() -> None:
         ('TLS INGRESS KEY_FILE ""', "File .*empty"),
     ],
 )
-def test_an_argument_that_can_not_be_is_named(words: str, pattern: str) -> None:
+def test_an_invalid_argument_is_named(words: str, pattern: str) -> None:
     with pytest.raises(ProxyError, match=pattern):
         understand(parse_line(words.encode()).words)
 

@@ -50,7 +50,7 @@ async def _run(program: str, *words: str) -> tuple[int | None, str, str]:
     return process.returncode, out.decode(), err.decode()
 
 
-async def test_it_says_its_words_and_shows_the_answer(
+async def test_ctl_sends_its_arguments_and_prints_the_answer(
     proxy: RecordingProxy, tmp_path: Path
 ) -> None:
     control = str(tmp_path / "control")
@@ -75,7 +75,9 @@ async def test_json_may_be_asked_for_anywhere(
 
 
 @pytest.mark.extended
-async def test_statuses(proxy: RecordingProxy, tmp_path: Path) -> None:
+async def test_each_kind_of_failure_has_its_own_exit_status(
+    proxy: RecordingProxy, tmp_path: Path
+) -> None:
     control = str(tmp_path / "control")
     assert await _run(NEW, control, "BACKEND", "DELETE", "x") == (3, "Backend 'x' not found\n", "")
     assert await _run(NEW, control, "WHAT") == (3, help_text(), "")
@@ -94,7 +96,7 @@ async def test_statuses(proxy: RecordingProxy, tmp_path: Path) -> None:
     assert (status, out.startswith("Usage: ")) == (0, True)
 
 
-async def test_under_its_old_name_it_is_the_old_program(
+async def test_ctl_behaves_like_amqpprox_ctl_under_that_name(
     proxy: RecordingProxy, tmp_path: Path
 ) -> None:
     control = str(tmp_path / "control")
@@ -166,14 +168,14 @@ async def test_statistics_end_quietly_with_their_reader_and_at_ctrl_c(
 
 
 @pytest.mark.extended
-async def test_fifty_at_once(proxy: RecordingProxy, tmp_path: Path) -> None:
+async def test_fifty_concurrent_commands_all_succeed(proxy: RecordingProxy, tmp_path: Path) -> None:
     control = str(tmp_path / "control")
     runs = (_run(NEW, control, "MAP", "FARM", f"v{number}", "f") for number in range(50))
     assert set(await asyncio.gather(*runs)) == {(0, "", "")}
     assert len(proxy.configuration.maps) == 50
 
 
-def test_it_brings_nothing_that_takes_long_to_start() -> None:
+def test_ctl_imports_no_module_that_delays_its_start() -> None:
     """The promise is 100 ms; this is what it rests on, whatever else a machine is doing."""
     script = (
         "import sys; before = set(sys.modules); import ciphermq.proxy.ctl;"
@@ -244,7 +246,7 @@ async def test_the_installed_program_finds_the_rest_for_a_move(
         assert process.returncode == 0
 
 
-def test_it_is_installed_where_no_interpreter_is(tmp_path: Path) -> None:
+def test_ctl_runs_from_a_directory_without_an_interpreter(tmp_path: Path) -> None:
     """As `pip install --user` and Debian's own Python do."""
     program = tmp_path / NEW
     shutil.copy(ctl.__file__, program)

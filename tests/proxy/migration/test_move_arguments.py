@@ -22,7 +22,9 @@ def test_a_move_says_where_to_or_back() -> None:
 
 
 @pytest.mark.parametrize("words", [[], ["v", "w", "--to", "f"], ["v", "--t", "f"], ["v", "--too"]])
-def test_wrong_words_are_told(words: list[str], capsys: pytest.CaptureFixture[str]) -> None:
+def test_wrong_arguments_are_a_usage_error(
+    words: list[str], capsys: pytest.CaptureFixture[str]
+) -> None:
     assert main("nowhere", words) == WRONG_USAGE
     assert "--help explains" in capsys.readouterr().err
 
@@ -55,7 +57,7 @@ def test_passwords_come_from_files_and_from_the_environment(
 
 
 @pytest.mark.parametrize("url", ["h:15672", "ftp://me@h", "http://", "http://h:15672"])
-def test_an_url_that_is_none_is_told(url: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_malformed_url_is_a_usage_error(url: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv(SOURCE_VARIABLE, "pw")
     with pytest.raises(UsageError, match="USER@"):
         login(url, None, None, SOURCE_VARIABLE)
@@ -70,11 +72,11 @@ def test_an_url_that_is_none_is_told(url: str, monkeypatch: pytest.MonkeyPatch) 
         ("amqp://[::1]:7", ("::1", 7, False)),
     ],
 )
-def test_addresses(text: str, found: tuple[str, int, bool]) -> None:
+def test_an_amqp_address_is_parsed(text: str, found: tuple[str, int, bool]) -> None:
     assert address(text) == found
 
 
 @pytest.mark.parametrize("text", ["", "http://h", "h:99999", "h:x", "amqp://me:pw@h", "h:0"])
-def test_what_is_no_address(text: str) -> None:
+def test_a_malformed_amqp_address_is_a_usage_error(text: str) -> None:
     with pytest.raises(UsageError, match="AMQP address is HOST:PORT"):
         address(text)

@@ -86,7 +86,7 @@ def test_bindings_differ_by_key_and_by_arguments() -> None:
         (queue("q"), queue("q", **{"x-expires": 5}), "x-expires .*5"),
     ],
 )
-def test_a_queue_that_is_otherwise_is_a_conflict(
+def test_a_queue_with_other_properties_is_a_conflict(
     ours: dict[str, Any], theirs: dict[str, Any], text: str
 ) -> None:
     difference = compare(Definitions.of({"queues": [ours]}), Definitions.of({"queues": [theirs]}))
@@ -153,7 +153,9 @@ def test_bindings_of_queues_that_end_with_their_connection_are_not_copied() -> N
         (queue("q") | {"effective_policy_definition": {"ha-mode": "all"}}, False),
     ],
 )
-def test_which_queues_may_lose_messages_by_themselves(thing: dict[str, Any], shrinks: bool) -> None:
+def test_queues_that_can_drop_messages_by_themselves_are_detected(
+    thing: dict[str, Any], shrinks: bool
+) -> None:
     assert may_shrink(thing) is shrinks
 
 
@@ -161,7 +163,7 @@ def test_which_queues_may_lose_messages_by_themselves(thing: dict[str, Any], shr
     ("argument", "policy", "seconds"),
     [({}, {}, None), ({"x-expires": 5000}, {}, 5), ({"x-expires": 5000}, {"expires": 1500}, 1.5)],
 )
-def test_after_which_time_a_queue_expires(
+def test_a_queues_expiry_is_the_lower_of_argument_and_policy(
     argument: dict[str, int], policy: dict[str, int], seconds: float | None
 ) -> None:
     """RabbitMQ takes the lower one of argument and policy."""

@@ -28,7 +28,7 @@ def queue(name: str, **arguments: object) -> dict[str, Any]:
     return {"name": name, "durable": True, "auto_delete": False, "arguments": canonical_arguments}
 
 
-def test_what_was_changed_is_changed_back() -> None:
+def test_converted_definitions_are_restored_on_the_way_back() -> None:
     old = Definitions.of(
         {
             "queues": [queue("mirrored", queue_mode="lazy"), queue("odd")],
@@ -55,7 +55,7 @@ def test_what_was_changed_is_changed_back() -> None:
     assert (back.queues, back.policies) == (old.queues, old.policies)
 
 
-def test_which_queues_are_mirrored() -> None:
+def test_the_policy_with_the_highest_priority_decides_on_mirroring() -> None:
     """The policy with the highest priority counts."""
     policies = [
         {"name": "a", "pattern": "^m", "priority": 1, "definition": {"ha-mode": "all"}},
@@ -67,7 +67,7 @@ def test_which_queues_are_mirrored() -> None:
     assert mirrored(Definitions.of({"queues": [*names, brief], "policies": policies})) == ["m"]
 
 
-def test_what_only_older_brokers_know() -> None:
+def test_settings_that_only_older_brokers_know_are_left_out() -> None:
     policy = {"name": "p", "definition": {"ha-mode": "all", "max-length": 3, "queue-mode": "lazy"}}
     assert equal_policy(policy) == {"name": "p", "definition": {"max-length": 3}}
     assert equal_policy({"name": "p", "definition": {"ha-mode": "all"}}) is None
@@ -83,7 +83,7 @@ def test_what_only_older_brokers_know() -> None:
         ({"x-overflow": "reject-publish"}, {}, None),
     ],
 )
-def test_how_much_a_queue_takes(
+def test_the_length_limit_comes_from_arguments_and_policy(
     arguments: dict[str, Any], policy: dict[str, Any], limit: int | None
 ) -> None:
     thing = {"arguments": arguments, "effective_policy_definition": policy}
@@ -110,7 +110,9 @@ def test_no_capacity_is_freed_in_a_queue_that_drops_requeued_messages() -> None:
         ([1, "x"], ("array", [("signedint", 1), ("longstr", b"x")])),
     ],
 )
-def test_types_that_the_api_does_not_tell(value: object, typed: field_tables.Typed) -> None:
+def test_field_types_that_the_api_hides_are_among_the_candidates(
+    value: object, typed: field_tables.Typed
+) -> None:
     assert not field_tables.is_plain({"key": value})
     assert [("key", typed)] in list(field_tables.possible({"key": value}))
 

@@ -20,7 +20,7 @@ from support.rabbitmq import Node, wait_until
 pytestmark = pytest.mark.extended
 
 
-async def test_a_guard_that_is_refused_leaves_nothing_unsaid(blue: Node) -> None:
+async def test_a_refused_guard_leaves_no_unhandled_exception(blue: Node) -> None:
     """A queue that can't be kept is no fault: nobody is shown a traceback for it."""
     unseen: list[dict[str, Any]] = []
     asyncio.get_running_loop().set_exception_handler(lambda _, context: unseen.append(context))

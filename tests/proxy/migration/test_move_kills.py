@@ -23,7 +23,7 @@ BACKLOG = 3 * limits.MOVE_PREFETCH
 @pytest.mark.parametrize(
     ("killed", "kind"), [("blue", "classic"), ("green", "classic"), ("green", "quorum")]
 )
-async def test_a_node_that_is_killed_amid_messages(
+async def test_a_move_loses_no_message_when_a_node_is_killed(
     rabbitmq_alone: RabbitMQ,
     crossing_alone: tuple[Proxy, int],
     killed: str,
@@ -63,7 +63,7 @@ async def test_a_node_that_is_killed_amid_messages(
         site.close()
 
 
-async def test_back_from_a_target_that_is_gone_for_good(
+async def test_a_move_back_from_a_dead_target_keeps_the_remaining_messages(
     rabbitmq_alone: RabbitMQ, crossing_alone: tuple[Proxy, int], tmp_path: Path
 ) -> None:
     """What it had is lost with it, and the rest is there, in order."""

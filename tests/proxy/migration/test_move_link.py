@@ -27,14 +27,14 @@ def address(node: Node, **changes: object) -> AmqpAddress:
         ({}, "no such vhost", MoveError, "refused: 530 NOT_ALLOWED"),
     ],
 )
-async def test_a_connection_that_can_not_be_made(
+async def test_a_failed_connection_raises_an_error_with_its_cause(
     blue: Node, changes: dict[str, object], vhost: str, error: type[CipherMQError], text: str
 ) -> None:
     with pytest.raises(error, match=text):
         await AmqpClient.open(address(blue, **changes), vhost)
 
 
-async def test_a_port_where_nothing_listens() -> None:
+async def test_a_closed_port_is_named_in_the_error() -> None:
     port = free_port()
     with pytest.raises(ConnectFailed, match=f"127.0.0.1:{port}"):
         await AmqpClient.open(AmqpAddress("127.0.0.1", port, "u", "p"), "/")
@@ -113,7 +113,7 @@ class Odd(asyncio.Protocol):
         (b"\x03\x00\x01\x00\x00\x00\x01x\xce", CipherMQError, "content"),
     ],
 )
-async def test_what_is_no_broker_is_told(
+async def test_a_peer_that_is_not_a_broker_raises_a_clear_error(
     said: bytes, error: type[CipherMQError], text: str
 ) -> None:
     port = free_port()

@@ -14,7 +14,7 @@ from ciphermq.proxy.migration.progress import ProgressBars, ProgressLines, repor
 pytestmark = pytest.mark.extended
 
 
-def test_lines_say_each_step_and_the_sum() -> None:
+def test_progress_lines_show_each_step_and_the_total() -> None:
     out = io.StringIO()
     lines = ProgressLines(out)
     lines.step("Pause")
@@ -26,7 +26,7 @@ def test_lines_say_each_step_and_the_sum() -> None:
     assert said[-1].startswith("  1,500 messages moved in ")
 
 
-def test_a_line_says_what_is_odd(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_progress_line_shows_why_a_move_stalls(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(progress, "_EVERY", 0.0)
     out = io.StringIO()
     lines = ProgressLines(out)
@@ -37,7 +37,7 @@ def test_a_line_says_what_is_odd(monkeypatch: pytest.MonkeyPatch) -> None:
     assert line.endswith("; farm green accepts no messages: low on memory")
 
 
-def test_a_bar_goes_with_a_terminal(
+def test_a_terminal_gets_a_progress_bar(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert isinstance(progress.choose(), ProgressLines)

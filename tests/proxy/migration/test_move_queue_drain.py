@@ -124,7 +124,7 @@ async def test_thousands_keep_their_order(old: Vhost, new: Vhost) -> None:
     assert [int(each.body) for each in await read(new, "many")] == list(range(count))
 
 
-async def test_large_and_empty_messages(old: Vhost, new: Vhost) -> None:
+async def test_large_and_empty_messages_are_moved_unchanged(old: Vhost, new: Vhost) -> None:
     declare("sizes", old, new)
     bodies = [b"", b"x" * 20_000_000, b"y", b"z" * (MOVE_FRAME_MAX - 8), b"\xce" * 131_073]
     async with channel_to(old) as channel:
@@ -134,7 +134,9 @@ async def test_large_and_empty_messages(old: Vhost, new: Vhost) -> None:
     assert [each.body for each in await read(new, "sizes")] == bodies
 
 
-async def test_more_bytes_than_may_be_on_their_way(old: Vhost, new: Vhost) -> None:
+async def test_a_queue_larger_than_the_in_flight_limit_is_moved_in_order(
+    old: Vhost, new: Vhost
+) -> None:
     size = MOVE_IN_FLIGHT // 12
     declare("heavy", old, new)
     await fill(old, "heavy", 40, size=size)
@@ -175,7 +177,7 @@ async def test_a_message_goes_to_its_queue_only_and_keeps_its_key(old: Vhost, ne
     ],
     ids=lambda each: each.name if isinstance(each, MovedQueue) else "",
 )
-async def test_types_of_queues(
+async def test_each_type_of_queue_is_moved_in_order(
     old: Vhost, new: Vhost, queue: MovedQueue, arguments: dict[str, Any]
 ) -> None:
     declare(queue.name, old, new, **arguments)
@@ -325,7 +327,9 @@ async def test_another_consumer_is_waited_for_and_not_raced_with(old: Vhost, new
     assert [int(each.body) for each in await read(new, "busy")] == list(range(10))
 
 
-async def test_ending_it_leaves_nothing_in_both_queues(old: Vhost, new: Vhost) -> None:
+async def test_an_interrupted_drain_leaves_each_message_in_one_queue(
+    old: Vhost, new: Vhost
+) -> None:
     """Ctrl-C: what is under way arrives, the rest stays where it is."""
     count = 4 * migration_limits.MOVE_PREFETCH
     declare("cut", old, new)

@@ -22,7 +22,7 @@ BLUE = Side(
 GREEN = Side(kind="backend", name="green", management="http://127.0.0.1:4", user="b")
 
 
-def test_what_is_written_is_read(tmp_path: Path) -> None:
+def test_a_move_record_is_read_back_at_every_step(tmp_path: Path) -> None:
     store = MoveRecordStore(tmp_path / "deep" / "er", "a/b")
     assert store.read() is None
     record = MoveRecord(vhost="a/b", source=BLUE, target=GREEN)
@@ -33,7 +33,7 @@ def test_what_is_written_is_read(tmp_path: Path) -> None:
     assert [path.name for path in (tmp_path / "deep" / "er").iterdir()] == ["a%2Fb.json"]
 
 
-def test_a_record_of_the_first_release_is_gone_on_with(tmp_path: Path) -> None:
+def test_a_record_of_the_first_release_is_still_read(tmp_path: Path) -> None:
     side = {"kind": "farm", "name": "blue", "management": "http://a:1", "user": "u"}
     known = {"version": 1, "vhost": "v", "source": side, "target": side, "step": "draining"}
     store = MoveRecordStore(tmp_path, "v")
@@ -49,7 +49,7 @@ def test_the_longest_name_has_a_file(tmp_path: Path) -> None:
     assert store.read() is not None
 
 
-def test_which_steps_are_the_last() -> None:
+def test_a_done_move_is_finished_and_its_inverse_starts_afresh() -> None:
     record = MoveRecord(vhost="v", source=BLUE, target=GREEN)
     assert not record.finished
     record.step = "done"

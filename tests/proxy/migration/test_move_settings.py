@@ -154,7 +154,7 @@ async def test_clients_past_the_proxy_are_found_where_none_are_listed(site: Site
         await asyncio.gather(past.close(), behind.close(), return_exceptions=True)
 
 
-async def test_a_queue_that_can_not_be_filled_as_much_is_in_the_plan(site: Site) -> None:
+async def test_a_queue_that_cannot_be_filled_as_much_is_in_the_plan(site: Site) -> None:
     """It takes 20 messages, has 35 with its consumers', and drops every requeued one."""
     bound = {"x-max-length": 20, "x-overflow": "reject-publish", "x-delivery-limit": 0}
     site.queue("strict", arguments={"x-queue-type": "quorum"} | bound)

@@ -57,7 +57,7 @@ async def finished(*clients: Publisher | Consumer, seconds: float = 60) -> None:
 # --- there and back ------------------------------------------------------------------------------
 
 
-async def test_there_and_back_while_applications_work(
+async def test_a_move_there_and_back_keeps_the_order_for_running_applications(
     site: Site, running: asyncio.TaskGroup
 ) -> None:
     count, moves = sized((400, 2), soak=(800, 4))
@@ -88,7 +88,9 @@ async def test_there_and_back_while_applications_work(
 
 @pytest.mark.timeout(400)
 @pytest.mark.soak
-async def test_there_and_back_again_under_load(site: Site, running: asyncio.TaskGroup) -> None:
+async def test_repeated_moves_under_load_deliver_every_message_in_order(
+    site: Site, running: asyncio.TaskGroup
+) -> None:
     """Numbered messages for four queues, all arrive, in the order of each queue."""
     moves, count = 20, 25_000
     busy, kept = ["one", "two", "three"], "four"
@@ -258,7 +260,7 @@ async def test_a_stream_is_no_hindrance_on_the_way_back(site: Site) -> None:
     assert (site.farm, site.paused) == ("blue", False)
 
 
-async def test_names_of_any_letters(site: Site) -> None:
+async def test_queues_with_special_characters_in_their_names_are_moved(site: Site) -> None:
     names = ["Aufträge", "discount-10%", "rpc{1}", "orders*", "a/b c", "ü" * 127]
     for name in names:
         site.queue(quote(name, safe=""))
@@ -285,7 +287,7 @@ async def test_a_dry_run_says_what_would_be_and_changes_nothing(site: Site) -> N
     assert not list(site.state.glob("*.json"))
 
 
-async def test_a_result_as_json(site: Site) -> None:
+async def test_the_json_option_prints_the_result_of_a_move(site: Site) -> None:
     site.queue("kept")
     await site.fill("kept", 5)
     process = await site.start("--to", "green", "--json")
@@ -306,7 +308,7 @@ async def test_the_proxys_page_shows_a_move(site: Site) -> None:
     assert rows[0][:2] == [site.vhost, "Done: 0 messages moved"]
 
 
-async def test_what_can_not_be_moved_is_left_only_when_that_is_said(site: Site) -> None:
+async def test_unmovable_queues_are_left_behind_only_on_request(site: Site) -> None:
     site.queue("log", arguments={"x-queue-type": "stream"})
     await site.fill("log", 3)
     connection = await aiormq.connect(site.blue.node.url(site.vhost))
@@ -354,7 +356,7 @@ async def with_full_login(url: str) -> aiormq.abc.AbstractConnection:
     return await aiormq.connect(url, client_properties={"note": "x" * capacity})
 
 
-async def test_a_queue_that_is_otherwise_at_the_target_is_in_the_way(site: Site) -> None:
+async def test_a_conflicting_queue_at_the_target_prevents_the_move(site: Site) -> None:
     with site.green.node.vhost(site.vhost):
         site.queue("kept")
         site.queue("kept", at=site.green, arguments={"x-max-length": 5})
@@ -363,7 +365,7 @@ async def test_a_queue_that_is_otherwise_at_the_target_is_in_the_way(site: Site)
         assert (site.farm, site.paused) == ("blue", False)
 
 
-async def test_what_only_the_target_has_is_pruned_only_when_that_is_said(site: Site) -> None:
+async def test_extra_definitions_at_the_target_are_pruned_only_on_request(site: Site) -> None:
     with site.green.node.vhost(site.vhost) as green:
         site.queue("kept")
         site.queue("stale", at=green)
@@ -423,7 +425,7 @@ async def test_messages_at_the_target_are_never_mixed_with(site: Site) -> None:
         (["--to", "green", "--ca", "missing.pem"], REFUSED, "missing.pem: no certificates"),
     ],
 )
-async def test_what_can_not_be_done_is_said_at_once(
+async def test_a_dry_run_refuses_an_impossible_move(
     site: Site, words: list[str], code: int, said: str
 ) -> None:
     assert said in await site.move(*words, "--dry-run", expect=code)
@@ -438,7 +440,7 @@ async def test_an_unreachable_target_is_named(site: Site, option: str, prefix: s
     assert (site.farm, site.paused) == ("blue", False)
 
 
-async def test_wrong_passwords_are_told_of(site: Site, tmp_path: Path) -> None:
+async def test_a_wrong_password_is_reported_with_its_user(site: Site, tmp_path: Path) -> None:
     file = tmp_path / "password"
     file.write_text("wrong\n")
     text = await site.move("--to", "green", "--target-password-file", str(file), expect=REFUSED)
@@ -450,7 +452,7 @@ async def test_without_a_proxy_nothing_is_done(site: Site, tmp_path: Path) -> No
     assert str(tmp_path / "none") in text
 
 
-async def test_one_broker_is_not_two(site: Site) -> None:
+async def test_a_move_to_the_same_broker_is_refused(site: Site) -> None:
     site.proxy("FARM", "ADD", "again", "round-robin", "blue-blue")  # the same node once more
     blue = site.blue.node
     url = f"http://{blue.user}@127.0.0.1:{blue.management}"
@@ -535,7 +537,7 @@ async def drained_a_little(site: Site, queue: str) -> None:
 
 
 @pytest.mark.parametrize("way", ["on", "back"])
-async def test_a_mover_that_is_killed_amid_messages(site: Site, way: str) -> None:
+async def test_a_mover_that_is_killed_amid_messages_loses_none(site: Site, way: str) -> None:
     site.queue("kept")
     await site.fill("kept", BACKLOG)
     process = await site.start("--to", "green")
@@ -606,7 +608,7 @@ async def test_clients_that_a_killed_move_has_left_held_go_on(site: Site, way: s
     assert site.blue.counts()["kept"] == 10
 
 
-async def test_an_interrupted_way_back_goes_on_by_the_same_words(site: Site) -> None:
+async def test_an_interrupted_move_back_resumes_with_the_same_command(site: Site) -> None:
     """And makes the definitions what they were."""
     blue, vhost = site.blue.node, site.blue.quoted
     if not blue.api("GET", "overview")["rabbitmq_version"].startswith("3."):
@@ -672,7 +674,7 @@ async def test_an_interrupt_before_the_first_message_changes_nothing(site: Site)
     await check_all_there(site, "kept", 10)
 
 
-async def test_a_move_that_a_released_one_began_goes_on(site: Site, released: Path) -> None:
+async def test_a_move_that_a_released_version_began_is_resumed(site: Site, released: Path) -> None:
     site.queue("kept")
     await site.fill("kept", BACKLOG)
     process = await site.start("--to", "green", code=released)

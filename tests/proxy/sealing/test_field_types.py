@@ -150,7 +150,7 @@ def test_python_values_arrive_unchanged(ends: Ends, value: Any) -> None:
     assert ends.opener.open(body).properties["headers"]["n" * 255] == value
 
 
-def test_pikas_properties(ends: Ends) -> None:
+def test_pikas_properties_survive_sealing(ends: Ends) -> None:
     headers = {"trace": b"\xff\0", "x-deduplication-header": b"\xfe", b"\xff": 1}
     given = pika.BasicProperties(timestamp=1_800_000_000, headers=headers, message_id=b"\xfd")
     sealed = ends.sealer.seal(b"1", vars(given))

@@ -151,7 +151,7 @@ def test_every_way_to_cut_an_input_gives_the_same_output(
 
 
 @pytest.mark.extended
-def test_single_bytes_and_a_cut_in_each_byte_of_each_frames_head(
+def test_cuts_within_frame_headers_do_not_change_the_output(
     billing: Session, samples: list[bytes]
 ) -> None:
     stream = (
@@ -171,7 +171,7 @@ def test_a_clients_framing_error_lets_no_plaintext_pass(company: Company) -> Non
     assert shop.sealed.fault.reply == 501
 
 
-def test_bytes_behind_the_properties_of_a_plain_message(company: Company) -> None:
+def test_a_plain_messages_properties_cannot_smuggle_frames(company: Company) -> None:
     """A queue without a rule takes anything, but must not carry frames for one that has a rule."""
     billing = Session(company, "billing")
     billing.consume("billing")

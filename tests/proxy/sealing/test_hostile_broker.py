@@ -53,7 +53,7 @@ def test_frames_may_be_cut_anywhere(company: Company) -> None:
 
 
 @pytest.mark.extended
-def test_methods_that_end_too_early(company: Company) -> None:
+def test_a_truncated_method_is_not_forwarded_and_leaks_no_plaintext(company: Company) -> None:
     names = [each for each in vars(frames).values() if isinstance(each, bytes) and len(each) == 4]
     for name in names:
         for size in range(12):
@@ -77,7 +77,7 @@ def test_half_a_message_is_not_sent(company: Company) -> None:
     assert shop.client(whole[:-1000]) == b""
 
 
-def test_it_names_another_consumer(company: Company) -> None:
+def test_a_delivery_to_an_unknown_consumer_is_refused(company: Company) -> None:
     """A queue without a rule takes plain messages: the broker may not call its own queue so."""
     billing = Session(company, "billing")
     billing.consume("billing")
@@ -92,7 +92,7 @@ def test_a_forgotten_rule_hands_no_ciphertext_to_the_application(company: Compan
     assert reason(billing.broker(deliver(sealed(company)))).startswith("406 PRECONDITION_FAILED - ")
 
 
-def test_it_answers_a_get_that_nobody_sent(company: Company) -> None:
+def test_an_unsolicited_get_ok_is_refused(company: Company) -> None:
     billing = Session(company, "billing")
     billing.client(frames.method(1, frames.CHANNEL_OPEN, b"\0"))
     got = frames.method(1, frames.GET_OK, b"\0" * 9 + text("") + text("billing") + b"\0" * 4)
@@ -100,7 +100,7 @@ def test_it_answers_a_get_that_nobody_sent(company: Company) -> None:
     assert reason(answer).startswith("541 ")
 
 
-def test_it_renames_a_declared_queue(company: Company) -> None:
+def test_the_broker_cannot_rename_a_declared_queue(company: Company) -> None:
     declare = frames.method(1, frames.QUEUE_DECLARE, b"\0\0" + text("") + b"\0" * 5)
     for asked, named, fine in (
         ("", "amq.gen-1", True),
@@ -116,7 +116,7 @@ def test_it_renames_a_declared_queue(company: Company) -> None:
         assert (answer[7:11] == frames.QUEUE_DECLARE_OK) == fine
 
 
-def test_it_returns_a_message_that_was_not_published(company: Company) -> None:
+def test_the_return_of_an_unpublished_message_is_refused(company: Company) -> None:
     publish = frames.method(1, frames.PUBLISH, b"\0\0" + text("orders") + text("eu") + b"\1")
     message = content(b"\0\0", b"1 chair", 4096)
 
@@ -205,7 +205,7 @@ def test_a_broker_chooses_no_consumer_tag(company: Company) -> None:
 
 
 @pytest.mark.parametrize("size", [AMQP_MESSAGE + 1, 2**63])
-def test_a_message_that_is_too_large(company: Company, size: int) -> None:
+def test_an_oversized_delivery_is_refused(company: Company, size: int) -> None:
     billing = Session(company, "billing")
     billing.consume("billing")
     header = content(b"\0\0", b"", 4096)

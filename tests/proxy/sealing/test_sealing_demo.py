@@ -13,7 +13,7 @@ from support.rabbitmq import require_rabbitmq
 pytestmark = pytest.mark.extended
 
 
-def test_the_demo() -> None:
+def test_the_demo_completes_a_task_that_rabbitmq_cannot_read() -> None:
     require_rabbitmq()
     command = [sys.executable, "-m", "ciphermq.proxy.main", "demo", "--json"]
     made = subprocess.run(command, capture_output=True, text=True, timeout=100, check=False)

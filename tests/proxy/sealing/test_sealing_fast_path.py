@@ -58,7 +58,9 @@ def cut(rng: random.Random, data: bytes) -> list[bytes]:
 
 
 @pytest.mark.parametrize("seed", range(12))
-def test_deliveries(company: Company, seed: int, fast_runs: list[int]) -> None:
+def test_the_fast_path_delivers_the_same_bytes_as_the_ordinary_path(
+    company: Company, seed: int, fast_runs: list[int]
+) -> None:
     rng = random.Random(seed)
     sealer = company.sealer(to=["billing", "shop"])
     key = sealer.renew()
@@ -100,7 +102,9 @@ def test_deliveries(company: Company, seed: int, fast_runs: list[int]) -> None:
 
 
 @pytest.mark.parametrize("seed", range(6))
-def test_publishes(company: Company, seed: int, fast_runs: list[int]) -> None:
+def test_publishes_sealed_on_the_fast_path_open_unchanged(
+    company: Company, seed: int, fast_runs: list[int]
+) -> None:
     """All of them are opened again, since no two keys or nonces are the same."""
     rng = random.Random(seed)
     shop, billing = Session(company, "shop"), ordinary(Session(company, "billing"))

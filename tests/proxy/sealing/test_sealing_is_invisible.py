@@ -42,7 +42,9 @@ def messages(channel, count: int) -> Iterator[tuple[int, bytes]]:
 
 
 @pytest.mark.parametrize("prefetch", [1, 10])
-def test_a_transacted_consumer_behind_refused_messages(shop, vhost: Vhost, prefetch: int) -> None:
+def test_a_transacted_consumer_gets_the_messages_behind_refused_ones(
+    shop, vhost: Vhost, prefetch: int
+) -> None:
     fill(shop, vhost, b"plain", b"1", b"plain", b"plain", b"2", b"plain", b"3")
     with connected(shop, "billing", vhost) as connection:
         channel = connection.channel()
@@ -59,7 +61,7 @@ def test_a_transacted_consumer_behind_refused_messages(shop, vhost: Vhost, prefe
     wait_until(lambda: vhost.counts() == {"q": 0, "q.refused": 4})
 
 
-def test_small_frames(shop, vhost: Vhost) -> None:
+def test_sealed_messages_pass_with_a_small_frame_max(shop, vhost: Vhost) -> None:
     fill(shop, vhost, b"plain" * 4000)
     bodies = [bytes(7000), bytes(40_000)]
     with connected(shop, "shop", vhost, "frame_max=8192") as connection:

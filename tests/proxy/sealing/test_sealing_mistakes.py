@@ -67,7 +67,9 @@ def load(*, publish: tuple = (), consume: tuple = ()) -> Configuration:
 
 
 @pytest.mark.parametrize("vhost", ["*", "#", "shop-*", "%2F", "%2f", "/ ", "'/'", "\u201c/\u201d"])
-async def test_a_virtual_host_that_no_client_names(control: RecordingProxy, vhost: str) -> None:
+async def test_a_rule_for_a_malformed_virtual_host_is_refused(
+    control: RecordingProxy, vhost: str
+) -> None:
     commands = [
         f"SEAL PUBLISH all {ctl.quote(vhost)} * # TO billing",
         f"SEAL CONSUME {ctl.quote(vhost)} * all shop",
@@ -155,7 +157,7 @@ async def test_a_plain_publish_rule_hides_no_sealing_one(
 
 
 @pytest.mark.parametrize("command", ["SEAL HEADER {} region", "SEAL CLIENT {} / app"])
-async def test_a_mistyped_deletion(
+async def test_a_mistyped_deletion_is_a_warning_or_in_strict_mode_an_error(
     control: RecordingProxy, command: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     await say(control, command.format("ADD"), command.format("DELETE") + "x")
@@ -208,7 +210,9 @@ def test_two_rules_with_one_name_keep_their_receivers(company: Company) -> None:
     assert company.opener().open(body_of(shop.client(publish(key="eu")))).body == b"1 chair"
 
 
-def test_a_queue_whose_rule_is_mistyped(company: Company, caplog: pytest.LogCaptureFixture) -> None:
+def test_a_queue_without_a_rule_is_logged_or_in_strict_mode_refused(
+    company: Company, caplog: pytest.LogCaptureFixture
+) -> None:
     billing = Session(company, "billing")
     billing.consume("biling")
     assert ["queue=biling" in line for line in caplog.messages] == [True]
@@ -220,7 +224,9 @@ def test_a_queue_whose_rule_is_mistyped(company: Company, caplog: pytest.LogCapt
         assert reason(billing.to_client()).startswith("403 ")
 
 
-def test_a_forgotten_required(company: Company, caplog: pytest.LogCaptureFixture) -> None:
+def test_plaintext_without_required_is_logged_or_in_strict_mode_refused(
+    company: Company, caplog: pytest.LogCaptureFixture
+) -> None:
     rules = [replace(BILLING, required=False, signed=True)]
     billing = Session(company, "billing", consume=rules)
     billing.consume("billing")
@@ -250,7 +256,7 @@ async def running() -> AsyncIterator[tuple[Proxy, int]]:
 
 
 @pytest.mark.extended
-async def test_a_pasted_set_up_whose_identity_is_not_found(
+async def test_a_set_up_with_a_missing_identity_fails_closed(
     running: tuple[Proxy, int], company: Company
 ) -> None:
     proxy, port = running

@@ -27,7 +27,7 @@ SET_UP = pages.section(PAGE, "Set it up")
 CARRIER, RECEIVER = pages.blocks(PAGE, "python", "Between RabbitMQ and a CipherMQ broker")
 
 
-def test_the_page(tmp_path: Path, blue: Node) -> None:
+def test_the_pages_commands_hide_a_message_from_rabbitmq(tmp_path: Path, blue: Node) -> None:
     commands = pages.commands(PAGE, "Set it up")
     tools = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
     environment = {**os.environ, "PATH": tools, "CIPHERMQ_HOME": str(tmp_path / "ciphermq")}
@@ -69,7 +69,7 @@ def test_the_page(tmp_path: Path, blue: Node) -> None:
         assert _run(program, tmp_path, environment) == "shop sends 2 chairs\n"
 
 
-def test_a_sealed_order_through_both_brokers(shop, vhost: Vhost, tmp_path: Path) -> None:
+def test_a_sealed_order_arrives_through_both_brokers(shop, vhost: Vhost, tmp_path: Path) -> None:
     """From an application behind the proxy to a client of a CipherMQ broker, by a carrier that
     can't read it."""
     shop.rules(vhost.name)

@@ -25,7 +25,7 @@ def company(tmp_path: Path) -> Company:
     return Company(tmp_path)
 
 
-def test_a_revocation_while_a_body_is_under_way(company: Company) -> None:
+def test_a_revocation_stops_a_half_published_message(company: Company) -> None:
     shop = Session(company, "shop")
     assert body_of(shop.client(publish() * 3))
     message = publish()

@@ -33,7 +33,7 @@ def consume_ok(tag: str) -> bytes:
 
 
 @pytest.mark.parametrize("sent", [20, 60, 5000])
-def test_the_rest_of_a_message_whose_channel_was_closed(company: Company, sent: int) -> None:
+def test_a_channel_closed_in_mid_message_leaks_no_plaintext(company: Company, sent: int) -> None:
     shop = Session(company, "shop")
     whole = publish(body=b"SECRET! " * 1500)
     assert shop.client(whole[:sent]) == b""
@@ -41,7 +41,7 @@ def test_the_rest_of_a_message_whose_channel_was_closed(company: Company, sent: 
     assert b"SECRET" not in shop.client(whole[sent:], CLOSE_OK)
 
 
-def test_a_broker_exchanges_the_tags_of_two_consumers(company: Company) -> None:
+def test_a_broker_cannot_swap_the_tags_of_two_consumers(company: Company) -> None:
     billing = Session(company, "billing")
     billing.consume("billing", "first")
     second = b"\0\0" + text("free") + text("second") + b"\0" * 5
@@ -63,7 +63,7 @@ def test_a_cut_message_ends_nothing(company: Company) -> None:
     assert b"body-refused" in billing.to_broker()
 
 
-def test_a_sender_seals_properties_that_are_none(company: Company) -> None:
+def test_malformed_sealed_properties_fail_only_their_own_message(company: Company) -> None:
     sealer = company.sealer(to=["billing", "shop"])
     route = amqp_format.route(b"orders", b"eu")
     a_name_only = b"\x20\0\0\0\0\x0c\x0bx-ciphermq-"
@@ -76,7 +76,7 @@ def test_a_sender_seals_properties_that_are_none(company: Company) -> None:
         assert body_of(billing.broker(deliver(sealed(company), tag=2))) == b"1 chair"
 
 
-def test_a_broker_returns_a_message_with_another_address(company: Company) -> None:
+def test_a_return_with_another_routing_key_is_refused(company: Company) -> None:
     shop = Session(company, "shop")
     body = body_of(shop.client(publish(key="order.cancel")))
     assert body_of(shop.broker(returned("orders", "order.cancel", body))) == b"1 chair"
@@ -84,7 +84,7 @@ def test_a_broker_returns_a_message_with_another_address(company: Company) -> No
     assert reason(answer).startswith("541 ")
 
 
-def test_a_broker_returns_half_a_message(company: Company) -> None:
+def test_a_return_of_a_truncated_message_is_refused(company: Company) -> None:
     for signed in (False, True):
         shop = Session(company, "shop", signed=signed)
         body = body_of(shop.client(publish()))
@@ -109,7 +109,7 @@ def test_an_acknowledgement_that_waits_holds_up_nothing_else(company: Company) -
     assert billing.to_broker() == acknowledge(1) + all_so_far + acknowledge(3)
 
 
-def test_refused_messages_that_nothing_confirms(
+def test_unconfirmed_copies_of_refused_messages_are_bounded(
     company: Company, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(refused, "AMQP_MESSAGE", 50_000)
@@ -129,7 +129,7 @@ def test_refused_messages_that_nothing_confirms(
     assert reason(answer).startswith("406 ")
 
 
-def test_a_broker_answers_a_declare_that_nobody_sent(company: Company) -> None:
+def test_an_unsolicited_declare_ok_is_refused(company: Company) -> None:
     billing = Session(company, "billing")
     billing.client(frames.method(1, frames.CHANNEL_OPEN, b"\0"))
     declare = frames.method(1, frames.QUEUE_DECLARE, b"\0\0" + text("billing") + b"\0" * 5)
@@ -140,7 +140,7 @@ def test_a_broker_answers_a_declare_that_nobody_sent(company: Company) -> None:
     assert reason(billing.broker(another)).startswith("541 ")
 
 
-def test_a_message_that_waits_while_its_channel_is_closed(company: Company) -> None:
+def test_a_pending_message_is_not_delivered_after_its_channel_closes(company: Company) -> None:
     billing = Session(company, "billing")
     billing.consume("billing")
     billing.sealed.from_broker(deliver(sealed(company)))
@@ -150,7 +150,7 @@ def test_a_message_that_waits_while_its_channel_is_closed(company: Company) -> N
     assert billing.to_client() == CLOSE_OK
 
 
-def test_nobody_else_says_who_has_sent(company: Company) -> None:
+def test_a_forged_sender_header_is_removed(company: Company) -> None:
     forged = property_list.encode({"headers": {"x-ciphermq-sender": "shop", "a": 1}})
     billing = Session(company, "billing")
     billing.consume("free")
