@@ -28,7 +28,9 @@ def broker(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
         yield
 
 
-def test_sending_and_receiving(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_send_and_receive_carry_a_file_over_zeromq(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     lines = tmp_path / "lines"
     lines.write_text("".join(f"line {number}\n" for number in range(3000)))
     assert run(["send", "bob", str(lines), "--identity", "alice"]) == 0
@@ -44,7 +46,7 @@ def test_keys_are_fetched_renewed_and_compared(capsys: pytest.CaptureFixture[str
     assert "bob" in capsys.readouterr().out
 
 
-def test_administration(capsys: pytest.CaptureFixture[str]) -> None:
+def test_administration_commands_work_over_zeromq(capsys: pytest.CaptureFixture[str]) -> None:
     for command in (
         "queues declare jobs",
         "exchanges declare news",

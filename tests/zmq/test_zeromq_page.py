@@ -142,21 +142,21 @@ def misbehave(machine: Machine) -> None:
     req.close(0)
 
 
-def test_the_service_and_its_client(machine: Machine) -> None:
+def test_the_pages_service_answers_its_client(machine: Machine) -> None:
     (service,), (client,) = blocks("python", "A service"), blocks("python", "A client")
     with machine.running(service):
         misbehave(machine)
         assert machine.run(client).endswith("1204.50 EUR\n")
 
 
-def test_a_service_on_several_threads(machine: Machine) -> None:
+def test_the_pages_threaded_service_answers_its_client(machine: Machine) -> None:
     (service,), (client,) = blocks("python", "On several threads"), blocks("python", "A client")
     with machine.running(service):
         misbehave(machine)
         assert machine.run(client).endswith("1204.50 EUR\n")
 
 
-def test_both_on_an_event_loop(machine: Machine) -> None:
+def test_the_pages_asyncio_service_answers_both_kinds_of_client(machine: Machine) -> None:
     service, client = blocks("python", "On an event loop")
     with machine.running(service):
         assert machine.run(client).endswith("1204.50 EUR\n")
@@ -165,7 +165,7 @@ def test_both_on_an_event_loop(machine: Machine) -> None:
         assert machine.run(blocking).endswith("1204.50 EUR\n")
 
 
-def test_hops_between(machine: Machine) -> None:
+def test_a_request_passes_through_the_pages_two_devices(machine: Machine) -> None:
     """The page's two devices, one behind the other."""
     (service,), (client,) = blocks("python", "A service"), blocks("python", "A client")
     (first,), (second,) = blocks("python", "A device"), blocks("python", "Devices between")
@@ -181,7 +181,7 @@ def _connect_in(page: Path) -> str:
     return str(found)
 
 
-def test_renewing_and_revoking(machine: Machine, tmp_path: Path) -> None:
+def test_the_pages_renewal_disconnects_a_revoked_client(machine: Machine, tmp_path: Path) -> None:
     """Bob is in, his certificate is taken back, the service renews and ends his session."""
     own = Machine(tmp_path)  # the others want Bob
     shutil.copytree(machine.directory, tmp_path, dirs_exist_ok=True)

@@ -17,7 +17,7 @@ from support.certificates import Certificates
 pytestmark = pytest.mark.extended
 
 
-def test_garbage_instead_of_tls(echo, dealer) -> None:
+def test_garbage_is_dropped_and_the_router_keeps_serving(echo, dealer) -> None:
     end = echo()
     sock = raw(end)
     sock.send_multipart(
@@ -37,7 +37,7 @@ def test_garbage_instead_of_tls(echo, dealer) -> None:
     assert alice.recv(timeout=SOON) == b"alicex"
 
 
-def test_a_handshake_that_never_ends(echo, certificates: Certificates) -> None:
+def test_an_unfinished_handshake_times_out(echo, certificates: Certificates) -> None:
     end = echo(times=Timeouts(handshake=0.3))
     sock = raw(end)
     hello = example.TlsZmq(client(certificates), server_name="localhost")
@@ -88,7 +88,9 @@ def test_the_number_of_sessions_is_bounded(echo, dealer) -> None:
         carol.recv(timeout=SOON)
 
 
-def test_a_client_whose_certificate_has_expired(echo, dealer, certificates: Certificates) -> None:
+def test_a_client_whose_certificate_has_expired_is_refused(
+    echo, dealer, certificates: Certificates
+) -> None:
     end = echo()
     certificates.issue("late", days=(-300, -2))
     late = dealer(end.address, "late")
@@ -98,7 +100,7 @@ def test_a_client_whose_certificate_has_expired(echo, dealer, certificates: Cert
     assert "client's" in end.why("expired")
 
 
-def test_a_client_of_another_ca(echo, dealer, certificates, tmp_path: Path) -> None:
+def test_a_client_of_another_ca_is_refused(echo, dealer, certificates, tmp_path: Path) -> None:
     end = echo()
     others = Certificates(tmp_path)
     others.issue("mallory")
@@ -117,7 +119,9 @@ def test_a_client_of_another_ca(echo, dealer, certificates, tmp_path: Path) -> N
         foreign.recv(timeout=SOON)
 
 
-def test_a_client_without_a_certificate(echo, dealer, certificates: Certificates) -> None:
+def test_a_client_without_a_certificate_is_refused(
+    echo, dealer, certificates: Certificates
+) -> None:
     end = echo()
     authority = files(certificates, "nobody")["authority"]
     nobody = dealer(end.address, tls=client_context(authority=authority))
@@ -128,7 +132,9 @@ def test_a_client_without_a_certificate(echo, dealer, certificates: Certificates
         client_context(authority="ca.crt", key="alice.key")
 
 
-def test_a_certificate_that_names_no_client(echo, dealer, certificates: Certificates) -> None:
+def test_a_certificate_that_names_no_client_is_refused(
+    echo, dealer, certificates: Certificates
+) -> None:
     end = echo()
     certificates.issue_nameless("nameless")
     nameless = dealer(end.address, tls=client_context(**files(certificates, "nameless")))

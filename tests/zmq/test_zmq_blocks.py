@@ -64,7 +64,7 @@ def test_parts_come_out_as_they_went_in(sent: list[list[bytes]], cut: int, buffe
 
 
 @given(st.integers(), st.lists(st.integers(0, 70_000), min_size=1, max_size=40))
-def test_a_large_message_in_any_cut(seed: int, lengths: list[int]) -> None:
+def test_a_large_message_is_reassembled_from_any_chunks(seed: int, lengths: list[int]) -> None:
     chance = random.Random(seed)
     sent = [bytes([at % 251]) * length for at, length in enumerate(lengths)]
     replaced = blocks.Replaced(b"r" * 16, 7)
@@ -121,7 +121,7 @@ def feed(data: bytes) -> list[list[bytes]]:
         (struct.pack(">IBHI", 7, blocks.LARGE, 1, 0) + b"x", MalformedFrame),
     ],
 )
-def test_blocks_that_are_wrong(block: bytes, error: type[CipherMQError]) -> None:
+def test_malformed_blocks_are_refused(block: bytes, error: type[CipherMQError]) -> None:
     with pytest.raises(error):
         feed(block)
 

@@ -94,7 +94,7 @@ def known_as(bank: Deployment) -> Iterator[Any]:
 # --- identities -----------------------------------------------------------------------------------
 
 
-def test_an_identity_brings_all_it_has(bank: Deployment, known_as: Any) -> None:
+def test_an_identity_alone_is_enough_for_a_client_context(bank: Deployment, known_as: Any) -> None:
     assert known_as(client_context(identity=bank.identity("alice"))) == "alice"
     assert known_as(client_context(identity=str(bank.identity("carol")), passphrase=PHRASE)) == (
         "carol"
@@ -130,7 +130,9 @@ def test_an_unencrypted_key_ignores_the_passphrase(bank: Deployment, known_as: A
     assert known_as(client_context(**files, passphrase=PHRASE)) == "alice"
 
 
-def test_a_key_under_the_passphrase_itself(tmp_path: Path, certificates: Certificates) -> None:
+def test_a_key_encrypted_by_another_tool_needs_its_passphrase(
+    tmp_path: Path, certificates: Certificates
+) -> None:
     """One that others have made: nothing is beside it."""
     certificates.issue("dave")
     key = certificates.encrypted("dave", PHRASE.encode(), tmp_path / "dave.key")
@@ -146,7 +148,7 @@ def test_a_key_under_the_passphrase_itself(tmp_path: Path, certificates: Certifi
 
 
 @pytest.mark.extended
-def test_an_identity_on_a_token(
+def test_an_identity_on_a_token_gives_a_working_context(
     bank: Deployment, known_as: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Its certificate's key is on the token, and a second one does TLS; then a token opens the
@@ -175,13 +177,13 @@ def test_an_identity_on_a_token(
 
 
 @pytest.mark.parametrize("extra", ["certificate", "key", "authority", "revocations"])
-def test_an_identity_or_files(bank: Deployment, extra: str) -> None:
+def test_an_identity_and_files_together_are_refused(bank: Deployment, extra: str) -> None:
     path = bank.identity("alice")
     with pytest.raises(UsageError, match="either"):
         client_context(identity=path, **{extra: files_of(path)[extra]})
 
 
-def test_neither_an_identity_nor_files(bank: Deployment) -> None:
+def test_incomplete_or_conflicting_arguments_are_refused(bank: Deployment) -> None:
     files = files_of(bank.identity("alice"))
     with pytest.raises(UsageError, match="no CA"):
         client_context()
@@ -234,7 +236,7 @@ def test_an_expired_identity_gets_a_warning(bank: Deployment, warned: Any) -> No
     assert any("'frank' expired" in sentence for sentence in warned())
 
 
-def test_a_clients_certificate_for_a_server(bank: Deployment, warned: Any) -> None:
+def test_a_certificate_for_the_wrong_role_gets_a_warning(bank: Deployment, warned: Any) -> None:
     """What `ciphermq identity add` makes is no server's; clients would only say so at the other
     end."""
     path = bank.identity("alice")

@@ -35,7 +35,7 @@ class Processor:
         return self.now
 
 
-def test_after_every_large_packet_and_no_other() -> None:
+def test_the_cpu_is_yielded_only_after_large_packets() -> None:
     processor = Processor(ZMQ_SLOW_YIELD / 2)
     turns = CpuYield(processor.step_back, processor.clock)
     for count in range(100):
@@ -44,7 +44,7 @@ def test_after_every_large_packet_and_no_other() -> None:
         assert processor.turns == count + 1
 
 
-def test_seldom_where_others_take_it() -> None:
+def test_yielding_is_rare_while_the_cpu_is_busy() -> None:
     processor = Processor(0.004)
     turns = CpuYield(processor.step_back, processor.clock)
     for _ in range(A_DAY):
@@ -52,7 +52,7 @@ def test_seldom_where_others_take_it() -> None:
     assert A_DAY / 257 <= processor.turns < A_DAY / 250
 
 
-def test_always_again_once_they_have_gone() -> None:
+def test_yielding_resumes_when_the_cpu_is_free() -> None:
     processor = Processor(0.004)
     turns = CpuYield(processor.step_back, processor.clock)
     for _ in range(A_DAY):

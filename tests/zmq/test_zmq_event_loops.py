@@ -21,7 +21,7 @@ pytestmark = pytest.mark.extended
 
 
 @pytest.mark.parametrize("context", [None, "asyncio"])
-async def test_messages_of_all_sizes(certificates, context: str | None) -> None:
+async def test_messages_of_all_sizes_make_a_round_trip(certificates, context: str | None) -> None:
     given = zmq.asyncio.Context() if context else None
     async with asyncio.timeout(2 * SOON):
         async with looped.TlsRouter(server(certificates), context=given) as router:
@@ -99,7 +99,7 @@ async def test_errors_reach_a_waiting_call(certificates: Certificates, tmp_path:
             waiting.cancel()
 
 
-async def test_renewing_and_revoking(authority: Certificates) -> None:
+async def test_a_revoked_client_is_disconnected_and_cannot_return(authority: Certificates) -> None:
     async with asyncio.timeout(SOON), looped.TlsRouter(server(authority)) as router:
         port = router.socket.bind_to_random_port("tcp://127.0.0.1")
         async with looped.TlsDealer(client(authority), server_name="localhost") as alice:

@@ -106,7 +106,7 @@ class Flood:
         self._socket.close()
 
 
-def test_a_router_in_a_flood_of_identities(certificates: Certificates) -> None:
+def test_a_router_bounds_its_sessions_in_a_flood_of_identities(certificates: Certificates) -> None:
     tls, bounds = certificates.server(protocols=(ALPN,)), SessionLimits(handshakes=100)
     with TlsRouter(tls, bounds=bounds) as router, ExitStack() as floods:
         port = router.socket.bind_to_random_port("tcp://127.0.0.1")
@@ -145,7 +145,7 @@ async def flooded_broker(tls: ssl.SSLContext) -> int:
     return most
 
 
-def test_a_broker_in_a_flood_of_identities(
+def test_a_broker_bounds_handshakes_and_log_lines_in_a_flood_of_identities(
     certificates: Certificates, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level(logging.WARNING)

@@ -75,7 +75,7 @@ async def test_asyncio_sockets_meet_before_any_other_call(certificates, host):
 
 @ipv6
 @pytest.mark.parametrize(("dead", "alive"), [("[::1]", "localhost"), ("127.0.0.1", "[::1]")])
-def test_failover_between_ipv6_and_ipv4(certificates, dead, alive):
+def test_a_req_fails_over_between_ipv6_and_ipv4(certificates, dead, alive):
     with (
         TlsRouter(server(certificates)) as router,
         TlsReq(client(certificates), server_name="localhost") as request,

@@ -353,7 +353,7 @@ def test_handshakes_and_idle_sessions_end(certificates: Certificates) -> None:
     assert "101 s" in str(net.ends[-1][1])
 
 
-def test_another_client_can_not_take_a_session_over(certificates: Certificates) -> None:
+def test_another_client_cannot_take_a_session_over(certificates: Certificates) -> None:
     net = Network(certificates)
     net.dealer.send([b"one"])
     net.settle()
@@ -424,7 +424,9 @@ def hostile(net: Network, *contents: Buffer) -> None:
     ],
     ids=["no part", "many parts", "many messages", "large without parts", "replaces late"],
 )
-def test_no_program_is_shown_what_is_no_message(certificates: Certificates, block: Buffer) -> None:
+def test_a_malformed_block_ends_the_session_and_is_not_delivered(
+    certificates: Certificates, block: Buffer
+) -> None:
     net = Network(certificates)
     net.dealer.send([b"first"])
     net.settle()
@@ -435,7 +437,7 @@ def test_no_program_is_shown_what_is_no_message(certificates: Certificates, bloc
 
 
 @pytest.mark.extended
-def test_empty_messages_can_not_fill_the_memory(certificates: Certificates) -> None:
+def test_empty_messages_cannot_fill_the_memory(certificates: Certificates) -> None:
     net = Network(certificates)
     net.dealer.send([b"first"])
     net.settle()
@@ -610,7 +612,7 @@ def test_a_request_that_failed_is_not_sent_with_the_next(certificates: Certifica
 
 
 @pytest.mark.parametrize("dropped", [False, True], ids=["the server has it", "it was dropped"])
-def test_what_was_quiet_for_long_is_replaced_before_anything_is_sent(
+def test_a_long_idle_session_is_replaced_before_anything_is_sent(
     certificates: Certificates, dropped: bool
 ) -> None:
     net = Network(certificates)
@@ -744,7 +746,7 @@ def test_a_req_that_has_waited_long_enough_may_ask_again(certificates: Certifica
         answers.pop()
 
 
-def test_an_answer_that_comes_too_late_is_not_the_next_one_s(certificates: Certificates) -> None:
+def test_an_answer_that_comes_too_late_is_not_the_next_ones(certificates: Certificates) -> None:
     net = Network(certificates, PacketKind.REQUEST)
     net.dealer.send([b"one"])
     net.settle()
@@ -855,7 +857,7 @@ def test_a_bare_server_that_began_anew_is_noticed(certificates: Certificates) ->
     assert net.received() == [[b"three"]]
 
 
-def test_a_client_s_half_sent_messages_have_a_bound(certificates: Certificates) -> None:
+def test_a_clients_half_sent_messages_have_a_bound(certificates: Certificates) -> None:
     net = Network(certificates)
     net.router._bounds = SessionLimits(large=50 * limits.MIB)
     found: list[list[bytes]] = []

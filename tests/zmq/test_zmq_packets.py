@@ -20,7 +20,7 @@ from ciphermq.zmq.protocol.packet import (
 )
 
 
-def test_a_header_byte_for_byte() -> None:
+def test_a_header_has_the_pinned_bytes() -> None:
     head = PacketHeader(PacketKind.REQUEST, bytes(range(16)), 0x0102030405060708, 9)
     data = head.encode()
     assert data.hex() == "c302000102030405060708090a0b0c0d0e0f01020304050607080000000000000009"

@@ -39,7 +39,7 @@ def test_one_of_two_servers_answers_all(echo, dealer, kind: type[TlsDealer]) -> 
 
 @pytest.mark.usefixtures("quick_failover")
 @pytest.mark.parametrize("kind", [TlsReq, TlsDealer])
-def test_failover_when_the_first_server_is_unavailable(echo, dealer, kind) -> None:
+def test_a_client_fails_over_when_the_first_server_is_unavailable(echo, dealer, kind) -> None:
     alice = dealer(nobody(), kind=kind)
     alice.connect(nobody())
     alice.connect(echo().address)
@@ -48,7 +48,7 @@ def test_failover_when_the_first_server_is_unavailable(echo, dealer, kind) -> No
 
 
 @pytest.mark.usefixtures("quick_failover")
-async def test_failover_on_an_event_loop(echo, certificates: Certificates) -> None:
+async def test_an_asyncio_client_fails_over(echo, certificates: Certificates) -> None:
     end = echo()
     async with looped.TlsReq(client(certificates), server_name="localhost") as alice:
         alice.connect(nobody())
@@ -97,7 +97,7 @@ def test_a_req_without_a_server_times_out(dealer) -> None:
 
 
 @pytest.mark.parametrize("address", ["nonsense", "tcp://127.0.0.1:port"])
-def test_a_malformed_second_address(dealer, address: str) -> None:
+def test_a_malformed_second_address_raises(dealer, address: str) -> None:
     alice = dealer(nobody())
     with pytest.raises(zmq.ZMQError):
         alice.connect(address)

@@ -47,7 +47,7 @@ def test_a_busy_session_is_replaced_and_nothing_is_lost(echo, dealer) -> None:
         assert rounds < 20
 
 
-def test_a_server_begins_again(echo, dealer) -> None:
+def test_a_client_reports_a_server_restart_and_starts_a_new_session(echo, dealer) -> None:
     end = echo()
     alice = dealer(end.address)
     alice.send(b"one")
@@ -67,7 +67,7 @@ def test_a_server_begins_again(echo, dealer) -> None:
     assert alice.sessions == 2
 
 
-def test_an_end_in_order_is_seen(certificates: Certificates, dealer) -> None:
+def test_the_router_sees_a_clients_graceful_close(certificates: Certificates, dealer) -> None:
     ends: list[Any] = []
     with TlsRouter(server(certificates), on_end=lambda *end: ends.append(end)) as router:
         port = router.socket.bind_to_random_port("tcp://127.0.0.1")

@@ -78,7 +78,9 @@ def test_what_was_sent_goes_before_the_socket_closes(echo, certificates: Certifi
 
 
 @pytest.mark.parametrize("parts", [[], ["text"], [7], [b"x"] * 5000])
-def test_what_is_no_message(echo, dealer, parts: list[Any]) -> None:
+def test_an_invalid_message_is_refused_and_the_socket_stays_usable(
+    echo, dealer, parts: list[Any]
+) -> None:
     alice = dealer(echo().address)
     with pytest.raises(UsageError):
         alice.send_multipart(parts)
@@ -237,7 +239,9 @@ def test_a_send_that_times_out_sends_nothing(certificates, echo, dealer, monkeyp
 
 
 @pytest.mark.parametrize("who", ["router", "dealer"])
-def test_what_came_is_not_waited_for(certificates: Certificates, dealer, monkeypatch, who) -> None:
+def test_recv_returns_a_message_that_a_timer_check_has_read(
+    certificates: Certificates, dealer, monkeypatch, who
+) -> None:
     """A look at the clocks takes in what has come. With the window closed nothing comes after it,
     and to wait for more held both sides up, several times a second when they were busy."""
     monkeypatch.setattr(limits, "ZMQ_TICK", 2 * SOON)  # no background checks
@@ -263,7 +267,9 @@ def test_what_came_is_not_waited_for(certificates: Certificates, dealer, monkeyp
         assert found == b"come" or found == (peer, b"come")
 
 
-def test_what_is_here_is_received_without_waiting(certificates, dealer, monkeypatch) -> None:
+def test_recv_with_timeout_zero_returns_a_message_that_has_arrived(
+    certificates, dealer, monkeypatch
+) -> None:
     monkeypatch.setattr(limits, "ZMQ_TICK", 2 * SOON)  # no background checks
     with TlsRouter(server(certificates)) as router:
         port = router.socket.bind_to_random_port("tcp://127.0.0.1")
@@ -283,7 +289,7 @@ def test_what_is_here_is_received_without_waiting(certificates, dealer, monkeypa
 # --- made wrongly, and closed --------------------------------------------------------------------
 
 
-def test_a_context_for_the_other_end(certificates: Certificates) -> None:
+def test_a_context_for_the_wrong_role_is_refused(certificates: Certificates) -> None:
     with pytest.raises(UsageError, match="client_context"):
         TlsDealer(server(certificates), server_name="localhost")
     with pytest.raises(UsageError, match="server_name"):

@@ -27,7 +27,7 @@ from support.devices import Device
 @pytest.mark.parametrize("transport", ["inproc", "ipc", "tcp"])
 @pytest.mark.parametrize("router_binds", [True, False])
 @pytest.mark.parametrize("router_first", [True, False])
-def test_either_side_first_and_either_side_binds(
+def test_either_side_can_start_first_and_either_side_can_bind(
     echo, dealer, tmp_path: Path, transport: str, router_binds: bool, router_first: bool
 ) -> None:
     if transport == "tcp":
@@ -55,7 +55,9 @@ def test_either_side_first_and_either_side_binds(
     assert alice.recv(timeout=SOON) == b"alicehello"
 
 
-def test_hops_between_and_hops_before(echo, dealer, certificates: Certificates) -> None:
+def test_routing_envelopes_survive_intermediate_hops(
+    echo, dealer, certificates: Certificates
+) -> None:
     end = echo()
     with Device(end.address) as inner, Device(inner.address) as outer:
         alice, bob = dealer(outer.address, "alice"), dealer(inner.address, "bob")
@@ -68,7 +70,7 @@ def test_hops_between_and_hops_before(echo, dealer, certificates: Certificates) 
         assert lengths == {"alice": 3, "bob": 2}
 
 
-def test_two_sessions_along_one_way(echo, dealer) -> None:
+def test_two_sessions_with_one_zeromq_identity_stay_apart(echo, dealer) -> None:
     """Both have the same ZeroMQ identity; the token keeps them apart."""
     end = echo()
     alice = dealer(end.address)
@@ -142,7 +144,9 @@ def test_the_examples_client_talks_to_our_server(echo, certificates, version) ->
     assert end.heard[0][0].certificate == b""
 
 
-def test_the_examples_client_through_two_devices(echo, certificates: Certificates) -> None:
+def test_the_examples_client_is_answered_through_two_devices(
+    echo, certificates: Certificates
+) -> None:
     end = echo(server(certificates, anonymous=True), bare=True)
     with Device(end.address) as inner, Device(inner.address) as outer:
         found = example.client(outer.address, anonymous(certificates), "localhost", [b"hello"])
