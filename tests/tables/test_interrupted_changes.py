@@ -80,7 +80,7 @@ def check(table: HashTable, path: Path, whole: list[dict[bytes, bytes]]) -> bool
 
 
 @pytest.mark.parametrize("layout", LAYOUTS)
-def test_ctrl_c_in_the_middle_of_a_change(layout: str, tmp_path: Path) -> None:
+def test_ctrl_c_at_any_line_leaves_no_half_done_change_in_use(layout: str, tmp_path: Path) -> None:
     changes: list[tuple[Callable[[HashTable], Any], dict[bytes, bytes | None]]] = [
         (lambda table: table.put(key(99), b"new!"), {key(99): b"new!"}),
         (lambda table: table.put(key(3), b"new!"), {key(3): b"new!"}),
@@ -105,7 +105,7 @@ def test_ctrl_c_in_the_middle_of_a_change(layout: str, tmp_path: Path) -> None:
     assert outcomes == {True, False}
 
 
-def test_a_full_table_goes_on(tmp_path: Path) -> None:
+def test_a_full_table_stays_usable(tmp_path: Path) -> None:
     with create_table(
         tmp_path / "table", "cuckoo", slots=8, key_size=16, value_size=4, secret=bytes(16)
     ) as table:
