@@ -46,7 +46,7 @@ def web(company: Company) -> Iterator[str]:
 
 
 @pytest.mark.extended
-def test_records_from_a_web_server(company: Company, web: str) -> None:
+def test_key_records_are_fetched_from_a_web_server(company: Company, web: str) -> None:
     deployment = company.deployment
     shop, billing = deployment.identity("shop"), deployment.identity("billing")
     body = amqp.AmqpSealer("orders", shop, "billing", keys=web).seal(b"1").body
@@ -56,14 +56,14 @@ def test_records_from_a_web_server(company: Company, web: str) -> None:
         amqp.AmqpSealer("orders", shop, "nobody", keys=web).renew()
 
 
-def test_a_web_server_that_is_unavailable(company: Company) -> None:
+def test_an_unavailable_web_server_raises_connect_failed(company: Company) -> None:
     gone = f"http://127.0.0.1:{free_port()}"
     with pytest.raises(ConnectFailed):
         amqp.AmqpSealer("o", company.deployment.identity("shop"), "billing", keys=gone).renew()
 
 
 @pytest.mark.extended
-def test_a_group_by_a_broker(tmp_path: Path) -> None:
+def test_groups_work_with_records_from_a_broker(tmp_path: Path) -> None:
     deployment = make_deployment(tmp_path, clients=["shop", "ann", "ben"])
     shop, ann, ben = (deployment.identity(name) for name in ("shop", "ann", "ben"))
     with background_broker(deployment) as broker:
@@ -97,7 +97,7 @@ def test_an_identity_that_nobody_accepts_seals_nothing(tmp_path: Path) -> None:
             one.seal(b"1")
 
 
-def test_a_folder_keeps_what_is_newer_or_of_others(tmp_path: Path) -> None:
+def test_an_export_keeps_a_newer_crl_and_the_files_of_another_ca(tmp_path: Path) -> None:
     company = Company(tmp_path / "one")
     company.deployment.revoke("eve")
     newest = (company.deployment.ca_dir / "crl.pem").read_bytes()
@@ -111,7 +111,9 @@ def test_a_folder_keeps_what_is_newer_or_of_others(tmp_path: Path) -> None:
     assert (company.keys / "crl.pem").read_bytes().count(b"BEGIN X509 CRL") == 2
 
 
-def test_a_key_that_changes_while_messages_wait(tmp_path: Path) -> None:
+def test_waiting_messages_open_after_a_key_change_until_the_old_key_is_deleted(
+    tmp_path: Path,
+) -> None:
     company = Company(tmp_path)
     before = company.sealer().seal(b"before").body
     billing = company.deployment.load("billing")

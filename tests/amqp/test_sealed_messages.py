@@ -58,7 +58,7 @@ def test_a_message_arrives_as_it_was_published(company: Company) -> None:
     assert got.id not in ids
 
 
-def test_a_signed_message(company: Company) -> None:
+def test_a_required_signature_must_be_present_and_valid(company: Company) -> None:
     sealed = company.sealer(signed=True).seal(b"1")
     assert company.opener(signed=True).open(sealed.body).body == b"1"
     assert company.opener().open(sealed.body).body == b"1"
@@ -83,7 +83,7 @@ def test_every_changed_byte_is_noticed(company: Company) -> None:
             opener.open(body[:size])
 
 
-def test_what_rabbitmq_must_not_move(company: Company) -> None:
+def test_a_message_moved_to_another_rule_vhost_or_key_is_detected(company: Company) -> None:
     body = company.sealer().seal(b"1", exchange="orders", routing_key="create").body
     with pytest.raises(RuleNotTaken, match="'orders'"):
         company.opener(rules="refunds").open(body)
@@ -96,7 +96,7 @@ def test_what_rabbitmq_must_not_move(company: Company) -> None:
     assert got.properties["headers"]["x-ciphermq-reported-routing-key"] == "cancel"
 
 
-def test_who_may_not_write_or_read(company: Company) -> None:
+def test_unauthorised_senders_and_receivers_are_refused(company: Company) -> None:
     with pytest.raises(SenderNotAllowed, match="'eve'"):
         company.opener().open(company.sealer("eve").seal(b"1").body)
     with pytest.raises(NotForThisReceiver):
@@ -119,7 +119,7 @@ def test_a_receiver_cannot_put_messages_under_a_key_batch_of_its_own(company: Co
         company.opener(senders=["shop", "eve"]).open(moved)
 
 
-def test_properties_that_only_rabbitmq_can_say(company: Company) -> None:
+def test_properties_that_rabbitmq_sets_are_merged_with_the_sealed_ones(company: Company) -> None:
     given = {
         "headers": {"CC": ["a"], "BCC": ["b"], "x-death": [{"count": 9}], "x": 1},
         "expiration": "1000",
@@ -141,7 +141,9 @@ def test_properties_that_only_rabbitmq_can_say(company: Company) -> None:
     assert "BCC" not in headers
 
 
-def test_old_messages(company: Company, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_message_older_than_max_age_is_refused(
+    company: Company, monkeypatch: pytest.MonkeyPatch
+) -> None:
     sealer, opener = company.sealer(), company.opener(max_age=3600)
     old = sealer.seal(b"1").body
     real = time.time_ns
@@ -181,7 +183,7 @@ def test_a_forked_child_has_keys_of_its_own(company: Company) -> None:
     assert sealer.seal(b"1").body[: len(sealer.renew().head)] != first
 
 
-def test_a_revoked_sender(tmp_path: Path) -> None:
+def test_a_revoked_sender_is_refused(tmp_path: Path) -> None:
     company = Company(tmp_path)
     body = company.sealer().seal(b"1").body
     assert company.opener().open(body).body == b"1"
@@ -191,7 +193,7 @@ def test_a_revoked_sender(tmp_path: Path) -> None:
         company.opener().open(body)
 
 
-def test_bad_calls(company: Company) -> None:
+def test_invalid_arguments_are_usage_errors(company: Company) -> None:
     with pytest.raises(UsageError):
         company.sealer(rule="")
     with pytest.raises(UsageError):
