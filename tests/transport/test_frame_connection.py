@@ -89,7 +89,9 @@ async def raw_peer(start: Callable[..., Any], certificates: Certificates) -> Any
         each.leave()
 
 
-async def test_both_know_each_other(server, certificates: Certificates) -> None:
+async def test_each_side_knows_its_peers_hello_and_address(
+    server, certificates: Certificates
+) -> None:
     client = await server.dial("alice")
     end = await server.next()
     assert client.link.hello == Hello(client="alice")
@@ -104,7 +106,7 @@ async def test_both_know_each_other(server, certificates: Certificates) -> None:
     assert client.link.writable
 
 
-async def test_frames_in_both_directions_and_of_all_sizes(server) -> None:
+async def test_frames_of_all_sizes_arrive_and_are_answered(server) -> None:
     client = await server.dial()
     end = await server.next()
     sizes = [0, 1, 3000, 70_000, MAX_FRAME - 100, 17]
@@ -161,7 +163,7 @@ async def test_a_close_in_order_loses_nothing(server) -> None:
     assert server.listener.connections == 0
 
 
-async def test_what_a_client_may_not_send(server) -> None:
+async def test_sending_a_forbidden_frame_is_a_local_protocol_error(server) -> None:
     client = await server.dial()
     with pytest.raises(LocalProtocolError):
         client.link.send(Reconnect())
@@ -188,7 +190,7 @@ async def test_a_peer_that_does_not_close_is_aborted(raw_peer) -> None:
     assert "0.2 s" in str(error)
 
 
-async def test_the_network_ends(server) -> None:
+async def test_an_aborted_connection_is_reported_as_lost(server) -> None:
     client = await server.dial()
     end = await server.next()
     client.link.abort()
@@ -198,7 +200,7 @@ async def test_the_network_ends(server) -> None:
     assert end.link.peer in str(error)
 
 
-async def test_a_frame_is_cut_short(raw_peer) -> None:
+async def test_a_truncated_frame_is_reported(raw_peer) -> None:
     end, peer = await raw_peer()
     peer.writer.write(HEAD.pack(1000, FrameType.PUBLISH) + b"not all of it")
     await end.until(lambda end: end.frames)
@@ -228,7 +230,7 @@ async def test_a_protocol_error_reaches_both_sides(raw_peer, data, error, code) 
 
 
 @pytest.mark.extended
-async def test_a_peer_without_hello(raw_peer) -> None:
+async def test_a_peer_without_hello_times_out(raw_peer) -> None:
     end, _ = await raw_peer(LinkOptions(handshake_timeout=1), greet=False)
     error = await end.end()
     assert isinstance(error, WaitTimeout)
@@ -236,7 +238,7 @@ async def test_a_peer_without_hello(raw_peer) -> None:
 
 
 @pytest.mark.extended
-async def test_a_peer_that_drips(raw_peer) -> None:
+async def test_a_frame_sent_byte_by_byte_times_out(raw_peer) -> None:
     end, peer = await raw_peer(LinkOptions(frame_timeout=0.4, heartbeat=5, linger=0.2))
     data = b"".join(encode(PublishFrame(1, False, bytes(1000))))
     for byte in data:
@@ -250,7 +252,7 @@ async def test_a_peer_that_drips(raw_peer) -> None:
 
 
 @pytest.mark.extended
-async def test_a_silent_peer(raw_peer) -> None:
+async def test_a_silent_peer_is_pinged_and_then_disconnected(raw_peer) -> None:
     end, peer = await raw_peer()
     heard = await peer.hear()  # the peer reads, but never answers a PING
     assert b"".join(encode(Ping(request=0))) in heard
@@ -280,7 +282,7 @@ async def test_a_ping_of_ones_own_is_answered(server) -> None:
 
 
 @pytest.mark.extended
-async def test_a_peer_that_stops_reading(raw_peer) -> None:
+async def test_a_peer_that_stops_reading_times_out(raw_peer) -> None:
     end, peer = await raw_peer(
         LinkOptions(write_stall_timeout=0.4, heartbeat=5, linger=0.2, write_high_water=100_000)
     )
@@ -298,7 +300,7 @@ async def test_a_peer_that_stops_reading(raw_peer) -> None:
     assert re.search(r"bytes.* 0\.4 s", str(error))
 
 
-async def test_backpressure_on_a_peer_that_reads_nothing(start) -> None:
+async def test_reading_pauses_while_a_peer_reads_no_answers(start) -> None:
     server = start(options=LinkOptions(write_high_water=100_000, max_unsent=500_000))
     client = await server.dial()
     end = await server.next()
@@ -395,7 +397,7 @@ async def test_dialling_can_be_cancelled(server, certificates: Certificates) -> 
     silent.close()
 
 
-async def test_a_refusal_before_the_greeting(start: Callable[..., Any]) -> None:
+async def test_a_refusal_before_hello_reaches_the_client(start: Callable[..., Any]) -> None:
     server = start(max_connections_per_client=1)
     await server.dial("alice")
     with pytest.raises(ResourceLimit, match=r"alice.* 1 "):

@@ -32,7 +32,7 @@ def watch() -> Keepalive:
     return Keepalive(OPTIONS, "the client at 1.2.3.4:5", 0.0)
 
 
-def test_a_peer_that_never_greets(watch: Keepalive) -> None:
+def test_a_peer_that_never_greets_times_out(watch: Keepalive) -> None:
     assert check(watch, 8, hello_received=False) is None
     error = check(watch, 10, start=8, hello_received=False)
     assert isinstance(error, WaitTimeout)

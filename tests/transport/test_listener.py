@@ -15,7 +15,7 @@ from ciphermq.transport.listener import ConnectionAcceptor, TcpListener
 from support.certificates import Certificates
 
 
-async def test_the_port_is_taken(server, certificates: Certificates) -> None:
+async def test_a_port_in_use_is_a_config_error(server, certificates: Certificates) -> None:
     other = TcpListener(("127.0.0.1", server.port), certificates.server, ConnectionAcceptor({}))
     with pytest.raises(ConfigError, match=f"127.0.0.1:{server.port}.*taken"):
         other.start()
@@ -24,12 +24,14 @@ async def test_the_port_is_taken(server, certificates: Certificates) -> None:
 
 @pytest.mark.usefixtures("no_name_server")
 @pytest.mark.parametrize("host", ["192.0.2.1", "nowhere.invalid"])
-async def test_an_address_that_is_not_ours(certificates: Certificates, host: str) -> None:
+async def test_an_address_of_another_machine_is_a_config_error(
+    certificates: Certificates, host: str
+) -> None:
     with pytest.raises(ConfigError, match=f"{host}:0.*address"):
         TcpListener((host, 0), certificates.server, ConnectionAcceptor({})).start()
 
 
-async def test_every_interface_of_both_kinds(certificates: Certificates) -> None:
+async def test_the_ipv6_wildcard_accepts_ipv4_and_ipv6(certificates: Certificates) -> None:
     listener = TcpListener(("::", 0), certificates.server, ConnectionAcceptor({}))
     port = listener.start()[1]
     for host in ("127.0.0.1", "::1"):

@@ -85,7 +85,9 @@ def test_the_key_exchange_is_the_best_that_openssl_knows(certificates: Certifica
     assert extension(server.outgoing(), key_share, server=True)[:2] == groups[2:4]
 
 
-def test_both_sides_agree(pair: tuple[TlsPump, TlsPump], certificates: Certificates) -> None:
+def test_a_handshake_gives_both_sides_the_protocol_and_the_peers_certificate(
+    pair: tuple[TlsPump, TlsPump], certificates: Certificates
+) -> None:
     client, server = pair
     assert client.established
     assert server.established
@@ -118,7 +120,7 @@ def test_records_are_counted(pair: tuple[TlsPump, TlsPump]) -> None:
     assert server.records_in >= client.records_out
 
 
-def test_the_end_in_order(pair: tuple[TlsPump, TlsPump]) -> None:
+def test_a_graceful_close_ends_only_one_direction(pair: tuple[TlsPump, TlsPump]) -> None:
     client, server = pair
     client.write(b"last words")
     client.end()
@@ -187,14 +189,14 @@ def test_an_alert_gets_out_when_the_server_is_refused(
     assert exchange(client, server) == ["CERTIFICATE_VERIFY_FAILED", "TLSV1_ALERT_UNKNOWN_CA"]
 
 
-def test_a_handshake_byte_by_byte(certificates: Certificates) -> None:
+def test_a_handshake_succeeds_byte_by_byte(certificates: Certificates) -> None:
     client, server = pumps(certificates.client("alice"), certificates.server())
     assert exchange(client, server, cut=1) == []
     assert client.established
     assert server.established
 
 
-def test_an_end_without_notice(pair: tuple[TlsPump, TlsPump]) -> None:
+def test_an_end_without_close_notify_is_an_error(pair: tuple[TlsPump, TlsPump]) -> None:
     _, server = pair
     server.receive_eof()
     with pytest.raises(ssl.SSLError) as caught:
@@ -204,7 +206,7 @@ def test_an_end_without_notice(pair: tuple[TlsPump, TlsPump]) -> None:
 
 @pytest.mark.parametrize("cut", [1000, RECORD, CHUNK + 1, 4 * CHUNK, 10**7])
 @pytest.mark.parametrize("target", [777, RECORD, 10**6])
-def test_what_is_unread_comes_whole_and_openssl_has_little_of_it(
+def test_unread_data_arrives_whole_and_openssl_buffers_at_most_a_chunk(
     pair: tuple[TlsPump, TlsPump], cut: int, target: int
 ) -> None:
     client, server = pair

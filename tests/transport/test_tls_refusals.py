@@ -79,7 +79,7 @@ async def logged(refusals: Refusals, *words: str) -> str:
             await asyncio.sleep(0.01)
 
 
-async def test_a_client_of_another_ca(server, certificates, other_ca, refusals) -> None:
+async def test_a_client_of_another_ca_is_refused(server, certificates, other_ca, refusals) -> None:
     context = other_ca.client(
         "mallory",
         authority=certificates.authority.path / "ca.crt",
@@ -89,19 +89,21 @@ async def test_a_client_of_another_ca(server, certificates, other_ca, refusals) 
     await logged(refusals, "client's", "not issued")
 
 
-async def test_a_server_of_another_ca(server, other_ca, refusals) -> None:
+async def test_a_server_of_another_ca_is_refused(server, other_ca, refusals) -> None:
     text = await client_error(server, other_ca.client("mallory"))
     assert re.search("server's.*not issued", text)
     await logged(refusals, "client", "trust")
 
 
-async def test_an_expired_client_certificate(server, certificates, refusals) -> None:
+async def test_an_expired_client_certificate_is_refused(server, certificates, refusals) -> None:
     context = certificates.client("old", days=(-300, -2))
     assert re.search("this side's.*expired", await client_error(server, context))
     await logged(refusals, "client's", "expired")
 
 
-async def test_a_client_certificate_that_is_not_valid_yet(server, certificates, refusals) -> None:
+async def test_a_client_certificate_that_is_not_valid_yet_is_refused(
+    server, certificates, refusals
+) -> None:
     context = certificates.client("young", days=(2, 300))
     said = await client_error(server, context)
     assert "not valid yet" in said
@@ -109,7 +111,7 @@ async def test_a_client_certificate_that_is_not_valid_yet(server, certificates, 
     await logged(refusals, "client's", "not valid yet", "clock")
 
 
-async def test_a_revoked_client_certificate(start, certificates, refusals) -> None:
+async def test_a_revoked_client_certificate_is_refused(start, certificates, refusals) -> None:
     context = certificates.client("lost")
     certificates.revoke_last()
     server = start()
@@ -117,7 +119,7 @@ async def test_a_revoked_client_certificate(start, certificates, refusals) -> No
     await logged(refusals, "client's", "revoked")
 
 
-async def test_an_expired_crl(start, tmp_path, refusals) -> None:
+async def test_a_server_with_an_expired_crl_refuses_clients(start, tmp_path, refusals) -> None:
     certificates = Certificates(tmp_path)
     client = certificates.client("alice")
     certificates.renew_crl(at_ms=int(time.time() * 1000) - 60 * DAY_MS)
@@ -127,7 +129,7 @@ async def test_an_expired_crl(start, tmp_path, refusals) -> None:
     await logged(refusals, "CRL", "expired")
 
 
-async def test_a_client_without_a_certificate(server, certificates, refusals) -> None:
+async def test_a_client_without_a_certificate_is_refused(server, certificates, refusals) -> None:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.set_alpn_protocols([tls.ALPN])
     context.load_verify_locations(certificates.authority.path / "ca.crt")
@@ -143,21 +145,23 @@ async def test_a_servers_certificate_does_not_authenticate_a_client(
     await logged(refusals, "not made for")
 
 
-async def test_a_server_certificate_for_another_name(server, certificates, refusals) -> None:
+async def test_a_server_certificate_for_another_name_is_refused(
+    server, certificates, refusals
+) -> None:
     text = await client_error(server, certificates.client("alice"), server_name="broker.example")
     assert "another name" in text
     assert "broker.example" in text
     await logged(refusals, "refuses", "another name")
 
 
-async def test_an_expired_server_certificate(start, certificates) -> None:
+async def test_an_expired_server_certificate_is_refused(start, certificates) -> None:
     certificates.issue("stale", server=True, days=(-300, -2))
     server = start(context=certificates.server("stale"))
     text = await client_error(server, certificates.client("alice"))
     assert re.search("server's.*expired", text)
 
 
-async def test_a_revoked_server_certificate(start, certificates, refusals) -> None:
+async def test_a_revoked_server_certificate_is_refused(start, certificates, refusals) -> None:
     certificates.issue("stolen", server=True)
     certificates.revoke_last()
     server = start(context=certificates.server("stolen"))
@@ -172,7 +176,7 @@ async def test_a_client_does_not_pass_for_the_server(start, certificates, refusa
     assert "not made for" in text
 
 
-async def test_a_server_that_only_speaks_tls_1_2(start, certificates, refusals) -> None:
+async def test_a_server_that_only_speaks_tls_1_2_is_refused(start, certificates, refusals) -> None:
     context = certificates.server()
     context.minimum_version = ssl.TLSVersion.TLSv1_2
     context.maximum_version = ssl.TLSVersion.TLSv1_2
@@ -200,7 +204,7 @@ async def test_no_session_is_resumed(server, certificates) -> None:
     assert not reused
 
 
-async def test_a_client_that_only_speaks_tls_1_2(server, certificates, refusals) -> None:
+async def test_a_client_that_only_speaks_tls_1_2_is_refused(server, certificates, refusals) -> None:
     context = certificates.client("alice")
     context.minimum_version = ssl.TLSVersion.TLSv1_2
     context.maximum_version = ssl.TLSVersion.TLSv1_2
@@ -209,7 +213,9 @@ async def test_a_client_that_only_speaks_tls_1_2(server, certificates, refusals)
 
 
 @pytest.mark.parametrize("protocols", [[], ["http/1.1", "h2"]])
-async def test_a_client_without_our_protocol(server, certificates, refusals, protocols) -> None:
+async def test_a_client_without_our_protocol_is_refused(
+    server, certificates, refusals, protocols
+) -> None:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.load_verify_locations(certificates.authority.path / "ca.crt")
     certificates.client("alice")
@@ -221,7 +227,7 @@ async def test_a_client_without_our_protocol(server, certificates, refusals, pro
     await logged(refusals, "alice", "cmq/2")
 
 
-async def test_a_server_without_our_protocol(start, certificates) -> None:
+async def test_a_server_without_our_protocol_is_refused(start, certificates) -> None:
     context = certificates.server()
     context.set_alpn_protocols(["http/1.1"])
     server = start(context=context)
@@ -244,7 +250,7 @@ async def test_a_port_probe_is_no_error(server, caplog, sent: bytes) -> None:
 
 
 @pytest.mark.parametrize("sent", [b"\x00" * 64, b"hello, is it you?"])
-async def test_a_peer_that_speaks_plain_tcp(server, refusals, sent: bytes) -> None:
+async def test_a_peer_that_speaks_plain_tcp_is_refused(server, refusals, sent: bytes) -> None:
     reader, writer = await asyncio.open_connection("127.0.0.1", server.port)
     writer.write(sent)
     async with asyncio.timeout(10):
@@ -253,7 +259,7 @@ async def test_a_peer_that_speaks_plain_tcp(server, refusals, sent: bytes) -> No
     await logged(refusals, "plain TCP")
 
 
-async def test_a_server_that_speaks_plain_tcp(server, certificates) -> None:
+async def test_a_server_that_speaks_plain_tcp_is_refused(server, certificates) -> None:
     async def talk(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         writer.write(b"220 mail.example ESMTP\r\n")
         await reader.read()
@@ -267,7 +273,7 @@ async def test_a_server_that_speaks_plain_tcp(server, certificates) -> None:
     await plain.wait_closed()
 
 
-async def test_a_peer_that_leaves_during_the_handshake(server, refusals) -> None:
+async def test_a_peer_that_leaves_during_the_handshake_is_logged(server, refusals) -> None:
     _, writer = await asyncio.open_connection("127.0.0.1", server.port)
     writer.write(b"\x16\x03\x01")  # of a handshake: without a word it would be a health check
     writer.close()
@@ -276,7 +282,7 @@ async def test_a_peer_that_leaves_during_the_handshake(server, refusals) -> None
     assert "log" not in (await logged(refusals, "ended")).partition("ended")[2]
 
 
-async def test_a_server_that_leaves_in_the_middle_of_the_handshake(server) -> None:
+async def test_a_server_that_leaves_during_the_handshake_raises_tls_failed(server) -> None:
     async def leave(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         await reader.read(1)
         writer.close()
@@ -309,7 +315,7 @@ async def test_a_silent_server_times_out(server, certificates) -> None:
 
 
 @pytest.mark.parametrize("url", ["cmq://127.0.0.1:{}", " cmq://127.0.0.1:{} "])
-async def test_nothing_listens_there(server, free_port: int, url: str) -> None:
+async def test_a_closed_port_raises_connect_failed(server, free_port: int, url: str) -> None:
     with pytest.raises(ConnectFailed, match=f"listens.*127.0.0.1:{free_port}"):
         await server.dial(url=url.format(free_port))
 
@@ -333,7 +339,7 @@ async def test_an_unknown_host_does_not_hide_a_server_that_is_down(server, free_
 
 
 @pytest.mark.usefixtures("no_name_server")
-async def test_a_name_without_an_address(server) -> None:
+async def test_an_unresolvable_host_is_named(server) -> None:
     with pytest.raises(ConnectFailed, match=r"'nowhere\.invalid'"):
         await server.dial(url="cmq://nowhere.invalid:7443")
     # Longer than a name can be: no name server is asked, so none can be silent.
@@ -354,13 +360,15 @@ async def test_a_name_without_an_address(server) -> None:
         ("cmq://host/queue", "cmq://host:port"),
     ],
 )
-def test_a_malformed_url(url: str, said: str) -> None:
+def test_a_malformed_url_is_quoted_in_a_usage_error(url: str, said: str) -> None:
     with pytest.raises(UsageError, match=said) as caught:
         parse_url(url)
     assert repr(url) in str(caught.value)
 
 
-async def test_a_certificate_that_names_no_client(server, certificates, refusals) -> None:
+async def test_a_certificate_that_names_no_client_is_refused(
+    server, certificates, refusals
+) -> None:
     certificates.issue_nameless("odd")
     with pytest.raises(AccessRefused, match="CN"):
         await server.dial("odd")
@@ -385,14 +393,16 @@ def test_a_malformed_file_is_named(certificates: Certificates, tmp_path: Path) -
             certificates.client("alice", **{what: tmp_path / "junk"})
 
 
-def test_a_key_of_another_certificate(certificates: Certificates) -> None:
+def test_a_key_of_another_certificate_is_refused(certificates: Certificates) -> None:
     certificates.client("alice")
     certificates.client("bob")
     with pytest.raises(CertificateError, match=r"bob\.key.*alice\.crt"):
         certificates.client("alice", key=certificates.path("bob", "key"))
 
 
-def test_an_encrypted_key(certificates: Certificates, tmp_path: Path) -> None:
+def test_an_encrypted_key_needs_the_right_passphrase(
+    certificates: Certificates, tmp_path: Path
+) -> None:
     certificates.client("alice")
     key = certificates.encrypted("alice", b"right", tmp_path / "alice.key")
     with pytest.raises(PassphraseError, match="no passphrase"):
