@@ -75,14 +75,14 @@ def test_what_others_could_read_or_change_is_no_secret(tmp_path: Path, bits: int
 
 
 @pytest.mark.parametrize("bits", [0o600, 0o400, 0o640])
-def test_modes_that_are_private_enough(tmp_path: Path, bits: int) -> None:
+def test_a_secret_with_a_private_mode_is_read(tmp_path: Path, bits: int) -> None:
     path = tmp_path / "secret"
     disk.write_file(path, b"s")
     path.chmod(bits)
     assert disk.read_private(path, limit=10) == b"s"
 
 
-def test_secrets_that_are_missing_or_too_large(tmp_path: Path) -> None:
+def test_a_missing_or_oversized_secret_is_refused(tmp_path: Path) -> None:
     with pytest.raises(IdentityError, match="none is missing"):
         disk.read_private(tmp_path / "none", limit=10)
     disk.write_file(tmp_path / "large", b"x" * 11)
@@ -100,7 +100,7 @@ def test_directories_are_private_and_old_ones_stay_as_they_are(tmp_path: Path) -
     assert mode(tmp_path) == 0o755
 
 
-def test_a_directory_that_can_not_be_written_is_reported() -> None:
+def test_a_directory_that_cannot_be_written_is_reported() -> None:
     # Not even root makes a file there.
     with pytest.raises(IdentityError, match="written"), disk.locked(Path("/sys/x")):
         pass
@@ -150,7 +150,7 @@ def test_a_new_directory_that_fails_leaves_nothing(tmp_path: Path) -> None:
     assert list(tmp_path.iterdir()) == []
 
 
-def test_a_new_directory_takes_nobody_s_place(tmp_path: Path) -> None:
+def test_a_new_directory_takes_nobodys_place(tmp_path: Path) -> None:
     target = tmp_path / "there"
     (target / "inside").mkdir(parents=True)
     with pytest.raises(FileExistsError), disk.new_directory(target):
@@ -171,7 +171,7 @@ def test_an_empty_directory_may_be_filled(tmp_path: Path) -> None:
     assert (tmp_path / "empty" / "file").exists()
 
 
-def test_one_holds_the_lock_at_a_time(tmp_path: Path) -> None:
+def test_only_one_thread_holds_the_lock_at_a_time(tmp_path: Path) -> None:
     inside = 0
     most = 0
 

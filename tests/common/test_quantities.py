@@ -48,7 +48,7 @@ def in_berlin() -> Iterator[None]:
         ("P1DT5M", 86_700),
     ],
 )
-def test_durations(text: str, seconds: float) -> None:
+def test_durations_are_parsed_to_seconds(text: str, seconds: float) -> None:
     assert parse_duration(text) == seconds
 
 
@@ -79,7 +79,7 @@ def test_forever_only_where_it_is_allowed() -> None:
         ("7 bytes", 7),
     ],
 )
-def test_sizes(text: str, size: int) -> None:
+def test_sizes_are_parsed_to_bytes(text: str, size: int) -> None:
     assert (parse_size(text), type(parse_size(text))) == (size, int)
 
 
@@ -109,7 +109,7 @@ def test_sizes(text: str, size: int) -> None:
         ("@1800000000", "2027-01-15T08:00"),
     ],
 )
-def test_times(text: str, utc: str) -> None:
+def test_times_are_parsed_to_the_right_instant(text: str, utc: str) -> None:
     assert parse_time(text, now=NOW) == datetime.fromisoformat(f"{utc}Z")
 
 
@@ -225,12 +225,12 @@ def test_any_text_gives_a_value_or_a_usage_error(text: str) -> None:
 
 
 @pytest.mark.parametrize("text", ["today-1", "tomorrow 8-9", "2027-01-01 8-5"])
-def test_a_minus_that_may_be_an_offset_or_a_separator(text: str) -> None:
+def test_a_minus_that_may_be_an_offset_or_a_separator_is_refused(text: str) -> None:
     with pytest.raises(UsageError, match="ambiguous"):
         parse_time(text)
 
 
-def test_a_point_that_may_separate_thousands() -> None:
+def test_a_point_that_may_separate_thousands_is_refused() -> None:
     with pytest.raises(UsageError, match="ambiguous"):
         parse_size("10.000")
 

@@ -32,7 +32,7 @@ def test_a_mark_says_how_a_file_is_encoded(tmp_path: Path, encoding: str) -> Non
         ('"a" "b"', ""),
     ],
 )
-def test_what_people_write_that_is_no_toml(value: str, said: str) -> None:
+def test_common_toml_mistakes_get_a_hint(value: str, said: str) -> None:
     text = f"[server]\r\nkey = {value}\r\nother = 1\r\n"
     with pytest.raises(tomllib.TOMLDecodeError) as raised:
         tomllib.loads(text)
@@ -41,18 +41,18 @@ def test_what_people_write_that_is_no_toml(value: str, said: str) -> None:
     assert bool(said) == bool(slip)
 
 
-def test_a_key_that_is_there_twice() -> None:
+def test_a_duplicate_key_gets_a_hint() -> None:
     text = "[server]\naddress = '[::]:1'\naddress = '[::]:2'\n"
     with pytest.raises(tomllib.TOMLDecodeError) as raised:
         tomllib.loads(text)
     assert "remove" in textfile.toml_slip(text, raised.value)
 
 
-def test_big_endian_too() -> None:
+def test_big_endian_utf16_is_decoded() -> None:
     assert textfile.decode(b"\xfe\xff" + SAYS.encode("utf-16-be")) == SAYS
 
 
-def test_what_is_no_text_is_refused(tmp_path: Path) -> None:
+def test_a_latin_1_file_raises_a_decode_error(tmp_path: Path) -> None:
     path = tmp_path / "file"
     path.write_bytes(SAYS.encode("latin-1"))
     with textfile.open_text(path) as file, pytest.raises(UnicodeDecodeError):
@@ -70,7 +70,9 @@ def test_what_is_no_text_is_refused(tmp_path: Path) -> None:
         (b"", ""),
     ],
 )
-def test_the_first_line(tmp_path: Path, content: bytes, line: str) -> None:
+def test_first_line_returns_the_text_of_the_first_line(
+    tmp_path: Path, content: bytes, line: str
+) -> None:
     path = tmp_path / "file"
     path.write_bytes(content)
     with textfile.open_text(path) as file:

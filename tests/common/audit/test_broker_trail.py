@@ -51,7 +51,7 @@ def entries(broker: Broker) -> list[dict[str, Any]]:
     return [json.loads(line) for line in path.read_text().splitlines()]
 
 
-async def test_who_did_what(deployment: Deployment) -> None:
+async def test_the_trail_records_each_action_with_its_client(deployment: Deployment) -> None:
     async with running_broker(deployment) as broker:
         async with client(deployment, broker, "alice") as alice:
             await alice.declare_queue("orders", max_messages=5)
@@ -89,7 +89,7 @@ async def test_who_did_what(deployment: Deployment) -> None:
     assert (last["address"], last["count"]) == ("127.0.0.1", 1)
 
 
-async def test_refusals_by_rules_and_over_http(deployment: Deployment) -> None:
+async def test_refusals_by_rules_and_over_http_are_recorded(deployment: Deployment) -> None:
     rule = AccessRule(clients=["bob"], actions=["peek"], objects=["queue:orders"])
     access = {"administrators": ["admin"], "rules": [rule]}
     http = {"address": Address("127.0.0.1", 0)}
@@ -112,7 +112,9 @@ async def test_refusals_by_rules_and_over_http(deployment: Deployment) -> None:
     assert (refused["address"], refused["path"], refused["count"]) == ("127.0.0.1", "/metrics", 1)
 
 
-async def test_changes_of_access_and_what_the_broker_deletes(deployment: Deployment) -> None:
+async def test_access_changes_and_the_brokers_own_deletions_are_recorded(
+    deployment: Deployment,
+) -> None:
     plain = deployment.config.read_text()
     often = {"reload_seconds": 0.02}
     queue = reply_queue("bob", "0" * 24)
@@ -181,7 +183,7 @@ async def test_messages_are_no_entries(deployment: Deployment) -> None:
     assert found[2:] == ["connected", "key registered", "disconnected", "stopped"]
 
 
-async def test_a_trail_that_is_not_wanted(deployment: Deployment) -> None:
+async def test_a_disabled_trail_writes_no_files(deployment: Deployment) -> None:
     async with running_broker(deployment, audit={"enabled": False}) as broker:
         admin = client(deployment, broker, "admin")
         async with admin as connected:
@@ -218,7 +220,7 @@ def test_a_client_proves_that_the_trail_was_shortened(
     assert run(["audit", "verify", trail, "--heads", "nowhere.json"]) == 2
 
 
-def test_peers_of_before_pass_over_the_head() -> None:
+def test_a_hello_is_readable_with_and_without_an_audit_head() -> None:
     """A HELLO as it was, and one that has more than is known: both are read."""
 
     class FormerHello(msgspec.Struct):

@@ -212,7 +212,7 @@ def rewritten(directory: Path, names: list[str]) -> None:
         (["one", "TWO", "three"], "another entry 4: the trail was rewritten"),
     ],
 )
-def test_a_trail_that_was_rewritten(
+def test_a_stored_head_exposes_a_rewritten_trail(
     files: TrailFiles, directory: Path, names: list[str], says: str
 ) -> None:
     head = files.append(events("one", "two", "three"))
@@ -221,7 +221,7 @@ def test_a_trail_that_was_rewritten(
     assert says in verify(directory, [kept(head)]).problems[0]
 
 
-def test_a_trail_in_anothers_place(files: TrailFiles, directory: Path) -> None:
+def test_a_stored_head_exposes_a_replaced_trail(files: TrailFiles, directory: Path) -> None:
     before = kept(files.append(events("one")))
     next(directory.iterdir()).unlink()
     after = kept(files.append(events("one")))
@@ -230,7 +230,7 @@ def test_a_trail_in_anothers_place(files: TrailFiles, directory: Path) -> None:
     assert (elsewhere.problems, elsewhere.other_trails) == ([], 1)
 
 
-def test_what_was_changed_in_the_middle(files: TrailFiles, directory: Path) -> None:
+def test_verify_finds_a_changed_or_removed_entry(files: TrailFiles, directory: Path) -> None:
     files.append(events("one", "two", "three"))
     path = next(directory.iterdir())
     whole = path.read_bytes().splitlines(keepends=True)
@@ -244,13 +244,15 @@ def test_what_was_changed_in_the_middle(files: TrailFiles, directory: Path) -> N
         assert says in " ".join(verify(directory).problems)
 
 
-def test_there_is_no_trail(tmp_path: Path) -> None:
+def test_verifying_a_missing_trail_is_an_error(tmp_path: Path) -> None:
     for place in (tmp_path, tmp_path / "missing"):
         with pytest.raises(AuditError, match="audit trail"):
             verify(place)
 
 
-def test_heads_under_the_url_of_several_servers(files: TrailFiles, tmp_path: Path) -> None:
+def test_a_url_of_several_servers_can_have_heads_of_several_trails(
+    files: TrailFiles, tmp_path: Path
+) -> None:
     """They don't tell whose trail it is, so another one replaced nothing. What they say of this
     trail still counts."""
     ours, others = files.append(events("one", "two")), TrailHead("1" * 32, 7, "a" * 64)

@@ -47,7 +47,7 @@ def test_the_name_of_a_new_trails_directory_is_durable(
 
 
 @pytest.mark.parametrize("make", ["make_private_directory", "make_data_directory"])
-def test_so_are_those_of_other_new_directories(
+def test_the_names_of_other_new_directories_are_durable(
     tmp_path: Path, synced: list[Path], make: str
 ) -> None:
     for _ in range(2):

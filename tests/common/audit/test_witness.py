@@ -142,7 +142,7 @@ def test_a_lower_head_is_an_alarm_only_if_it_was_asked_for_later(tmp_path: Path)
     assert keep_head(path, lower, BROKER, now_ms(), asked_ms=now_ms())
 
 
-async def test_workers_that_store_their_heads_out_of_order(
+async def test_heads_stored_out_of_order_raise_no_false_alarm(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(limits, "AUDIT_DELAY", 0.001)
@@ -183,7 +183,7 @@ async def test_workers_that_store_their_heads_out_of_order(
     assert len([each for each in caplog.messages if "audit trail" in each]) == 1
 
 
-def test_a_folder_of_heads(watched: Watched, tmp_path: Path) -> None:
+def test_verify_checks_every_head_in_a_folder(watched: Watched, tmp_path: Path) -> None:
     folder = tmp_path / "heads"
     folder.mkdir()
     command = ["audit", "verify", str(watched.directory), "--heads", str(folder)]

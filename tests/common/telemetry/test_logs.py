@@ -100,7 +100,7 @@ def test_secrets_and_payloads_do_not_get_in(tmp_path: Path) -> None:
     assert line["session"]["id"] == "01" * 16
 
 
-def test_a_field_can_not_pose_as_the_line_itself(tmp_path: Path) -> None:
+def test_a_field_cannot_pose_as_the_line_itself(tmp_path: Path) -> None:
     running = start_logging(section(tmp_path))
     get_logger("room").info("true", level="error", timestamp="never", message="false")
     stopped(running)
@@ -225,7 +225,7 @@ def test_a_file_that_takes_no_more_is_counted(
     assert capsys.readouterr().err == ""
 
 
-def test_a_directory_that_can_not_be_made(tmp_path: Path) -> None:
+def test_an_unusable_log_directory_is_a_config_error(tmp_path: Path) -> None:
     (tmp_path / "file").write_text("")
     with pytest.raises(ConfigError, match=r"logging.directory = .*file/logs"):
         start_logging(section(tmp_path / "file" / "logs"))
@@ -281,7 +281,7 @@ def test_one_path_leaves_the_others_in_the_directory(tmp_path: Path) -> None:
     assert (tmp_path / "e" / "mine.log").exists()
 
 
-def test_a_path_that_can_not_be_written_is_named(tmp_path: Path) -> None:
+def test_a_path_that_cannot_be_written_is_named(tmp_path: Path) -> None:
     (tmp_path / "file").touch()
     with pytest.raises(ConfigError, match=r"logging\.error_file_path = .*mine\.log"):
         start_logging(section(tmp_path, error_file_path=tmp_path / "file" / "mine.log"))

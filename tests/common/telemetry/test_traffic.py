@@ -49,7 +49,7 @@ def open_logs(directory: Path, **members: Any) -> Logging:
     ),
     st.integers(10**12, 2 * 10**12),
 )
-def test_each_note_is_a_line_that_nobody_can_break(
+def test_each_message_event_is_one_line_whatever_its_text(
     made: list[tuple[type[MessageEvent], list[str], int]], ms: int
 ) -> None:
     notes = []
@@ -74,7 +74,7 @@ def test_each_note_is_a_line_that_nobody_can_break(
         assert (plain["level"], plain["logger"]) == (line["level"], line["logger"])
 
 
-async def test_they_stand_among_the_others_in_order(tmp_path: Path) -> None:
+async def test_message_events_go_to_the_info_log_in_order(tmp_path: Path) -> None:
     logs = open_logs(tmp_path)
     for number in range(LOG_CHUNK + 10):
         logs.message_log.note(message_log.MessageAcknowledged, f"m-{number}", "bob")
@@ -84,7 +84,7 @@ async def test_they_stand_among_the_others_in_order(tmp_path: Path) -> None:
     assert (tmp_path / "error.log").read_text() == ""
 
 
-async def test_they_have_the_words_of_1x(tmp_path: Path) -> None:
+async def test_message_events_have_the_wording_of_1x(tmp_path: Path) -> None:
     """The sentences of its document, as far as they are true here."""
     logs = open_logs(tmp_path)
     logs.message_log.note(message_log.MessagePublished, "m-1", "ann", "my_exchange", "my_key")
@@ -98,7 +98,7 @@ async def test_they_have_the_words_of_1x(tmp_path: Path) -> None:
     ]
 
 
-async def test_few_are_written_soon_too(tmp_path: Path) -> None:
+async def test_a_single_message_event_is_written_without_a_flush(tmp_path: Path) -> None:
     logs = open_logs(tmp_path)
     logs.message_log.note(message_log.BatchDelivered, "00ff", "bob", "q", 7)
     async with asyncio.timeout(20):
@@ -111,7 +111,7 @@ async def test_few_are_written_soon_too(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("members", [{"messages": False}, {"level": "warning"}, {"level": "error"}])
-async def test_they_can_be_done_without(tmp_path: Path, members: dict[str, Any]) -> None:
+async def test_the_message_log_can_be_switched_off(tmp_path: Path, members: dict[str, Any]) -> None:
     logs = open_logs(tmp_path, **members)
     assert not logs.message_log.wanted
     logs.message_log.note(message_log.MessageAcknowledged, "m", "bob")
