@@ -29,7 +29,7 @@ def app(shop: Application) -> Iterator[Celery]:
 
 
 @pytest.mark.parametrize("pool", ["prefork", "solo", "threads", "gevent", "eventlet"])
-def test_a_pool_from_start_to_warm_shutdown(
+def test_each_pool_runs_tasks_and_finishes_them_in_a_warm_shutdown(
     shop: Application, app: Celery, broker: Broker, pool: str
 ) -> None:
     early = app.send_task("tasks.add", [1, 2])

@@ -99,7 +99,7 @@ def test_a_task_of_another_prefix_is_refused(
         (True, False, True, False),
     ],
 )
-def test_a_task_of_another_queue(
+def test_a_task_of_another_queue_is_refused_or_runs_with_a_warning(
     connect: Connect,
     replay: Replay,
     caplog: pytest.LogCaptureFixture,
@@ -206,7 +206,7 @@ def test_a_task_has_a_maximum_age_only_if_one_is_set(
         ("no-member", ["shop/without"], False),
     ],
 )
-def test_accepted_senders(
+def test_only_tasks_of_accepted_senders_are_delivered(
     connect: Connect,
     broker: Broker,
     deployment: Deployment,

@@ -88,7 +88,7 @@ def test_a_new_connection_fails_while_the_broker_is_unavailable() -> None:
 
 
 @pytest.mark.extended
-def test_more_consumers_than_the_broker_allows_a_connection(connect: Connect) -> None:
+def test_consumers_can_outnumber_the_brokers_limit_for_one_connection(connect: Connect) -> None:
     queue = Queue("q", no_declare=True)
     Queue("q")(connect(path="many")).declare()
     connections = [connect(path="many") for _ in range(limits.MAX_CONSUMERS_PER_CONNECTION + 1)]

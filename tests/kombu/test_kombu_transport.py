@@ -57,7 +57,7 @@ def test_exchanges_route_as_in_amqp(connect: Connect) -> None:
         Exchange("h", "headers")(connection).declare()
 
 
-def test_what_leads_nowhere_is_an_error_only_if_it_must_last(connect: Connect) -> None:
+def test_an_unroutable_message_is_an_error_only_if_it_is_persistent(connect: Connect) -> None:
     connection = connect(path="nowhere")
     producer = Producer(connection)
     with pytest.raises(Unroutable):
@@ -97,7 +97,7 @@ def test_routing_goes_on_after_an_attempt_without_an_answer(
 
 
 @client_only
-def test_events_that_can_not_be_sent_are_logged_once(
+def test_events_that_cannot_be_sent_are_logged_once(
     connect: Connect, caplog: pytest.LogCaptureFixture
 ) -> None:
     connection = connect(path="early", options="&to=shop,later")
@@ -124,7 +124,7 @@ def test_short_lived_queues_go_with_their_program(connect: Connect, broker: Brok
     queue.delete()
 
 
-def test_counting_purging_and_single_messages(connect: Connect, broker: Broker) -> None:
+def test_a_queue_can_be_counted_fetched_from_and_purged(connect: Connect, broker: Broker) -> None:
     connection = connect(path="counting")
     queue = Queue("q")(connection)
     queue.declare()
@@ -163,7 +163,9 @@ def test_requeueing_a_fetched_message_is_no_delivery_attempt(connect: Connect) -
 
 
 @pytest.mark.extended
-def test_prefetch_rejecting_and_requeueing(connect: Connect, broker: Broker) -> None:
+def test_prefetch_limits_deliveries_and_reject_requeues_or_dead_letters(
+    connect: Connect, broker: Broker
+) -> None:
     connection = connect(path="settling")
     queue = Queue("q")(connection)
     queue.declare()
@@ -318,7 +320,7 @@ def test_two_identities_share_the_queues(connect: Connect) -> None:
 # --- settings -------------------------------------------------------------------------------------
 
 
-def test_what_a_url_says() -> None:
+def test_settings_are_read_from_the_url_and_mistakes_are_named() -> None:
     assert read_settings("cmq://") == ConnectionSettings()
     assert read_settings(
         "cmq://host:99/shop?identity=web&to=web,worker&senders=a, b"
@@ -387,13 +389,13 @@ def test_failover_urls_are_refused_with_the_url_to_use(connect: Connect) -> None
         assert connection.connect()
 
 
-def test_an_identity_is_missing() -> None:
+def test_a_missing_identity_is_named() -> None:
     url = f"cmq://127.0.0.1:{free_port()}?identity=nobody"
     with pytest.raises(IdentityNotFound, match="'nobody'"):
         Connection(url).transport.establish_connection()
 
 
-def test_nobody_listens(deployment: Deployment) -> None:
+def test_a_closed_port_raises_connect_failed(deployment: Deployment) -> None:
     with socket.socket() as bound:
         bound.bind(("127.0.0.1", 0))
         url = f"cmq://127.0.0.1:{bound.getsockname()[1]}?identity={deployment.load('shop').path}"
