@@ -10,8 +10,11 @@ from pathlib import Path
 
 import pytest
 
+from ciphermq._common.clock import now_ms
 from ciphermq.client import Client, Message, connect
 from ciphermq.client.payloads.record import FileRecord
+from ciphermq.crypto.sealing.open import open_batch
+from ciphermq.crypto.sealing.seal import seal
 from ciphermq.errors import (
     AccessRefused,
     BatchTooLarge,
@@ -20,6 +23,7 @@ from ciphermq.errors import (
     UnknownReceiver,
     Unroutable,
 )
+from ciphermq.protocol.message import OutgoingMessage
 from support.broker import Broker, running_broker
 from support.cutting import cutting
 from support.deployment import Deployment
@@ -150,6 +154,52 @@ async def test_a_broker_cannot_mix_up_chunks(
     await broker.reaches("dead.bob", 1, 0)
     (dead,) = await bob.peek("dead.bob")
     assert dead["dead"]["reason"] == reason
+
+
+@pytest.mark.parametrize("max_payload", [0, 4 * MIB], ids=["file", "memory"])
+@pytest.mark.parametrize("changed", ["nothing", "sender", "mark", "content"])
+@client_only
+async def test_a_chunk_with_another_sender_mark_or_content_is_refused(
+    broker: Broker,
+    alice: Client,
+    bob: Client,
+    monkeypatch: pytest.MonkeyPatch,
+    changed: str,
+    max_payload: int,
+) -> None:
+    await alice.sender("bob").send(bytes(2 * MIB), headers={"name": "large"})
+    await alice.sender("bob").send("x", headers={"name": "behind"})
+    read, keys = broker.engine.read, await alice._key_cache.keys(["bob"])
+    author = (bob if changed == "sender" else alice).identity
+
+    async def sealed_again(owner: object, tag: int, number: int) -> bytes:
+        chunk = open_batch(
+            await read(owner, tag, number),
+            receiver="bob",
+            keyring=bob.identity.keyring,
+            verifier=bob.identity.verifier,
+            now_ms=now_ms(),
+        )
+        content, headers = chunk.messages.payload(0), chunk.messages.properties(0).headers
+        if changed == "content":
+            content = b"!" + content[1:]
+        if changed == "mark":
+            headers = {"ciphermq-piece": f"0123456789abcdef.{number}"}
+        return seal(
+            [OutgoingMessage(content, headers)],
+            sender=author.name,
+            signer=author.signer,
+            receivers=keys,
+            exchange=chunk.header.exchange,
+            routing_key=chunk.header.routing_key,
+            batch_id=chunk.header.batch_id,
+            created_ms=now_ms(),
+        )
+
+    monkeypatch.setattr(broker.engine, "read", sealed_again)
+    async with bob.receiver(limit=1, max_payload=max_payload, timeout=30) as messages:
+        names = [message.headers["name"] async for message in messages]
+    assert names == ["large" if changed == "nothing" else "behind"]
 
 
 @client_only

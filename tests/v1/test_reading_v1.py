@@ -133,6 +133,18 @@ async def test_both_kinds_come_from_one_queue(
     assert found == [("from 1.x", None, False), ("sealed", "alice", True)]
 
 
+@pytest.mark.parametrize("options", [{"senders": "alice"}, {"routes": "bob"}], ids=str)
+async def test_senders_and_routes_refuse_an_unsigned_message(
+    deployment: Deployment, broker: Broker, join: Any, options: dict[str, Any]
+) -> None:
+    bob = await prepare(deployment, broker, join)
+    await send(deployment, broker, texts=["from 1.x"])
+    await alice_seals(deployment, broker)
+    async with bob.receiver(limit=1, timeout=20, **options) as messages:
+        assert [each.sender async for each in messages] == ["alice"]
+        assert messages.refused == 1
+
+
 async def test_an_identity_that_has_not_enabled_it_takes_none(
     caplog: pytest.LogCaptureFixture, deployment: Deployment, broker: Broker, bob: Client
 ) -> None:

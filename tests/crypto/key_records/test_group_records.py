@@ -13,6 +13,7 @@ from ciphermq._common import limits
 from ciphermq.client.identity.trust import TrustFile
 from ciphermq.crypto import group_records
 from ciphermq.crypto.group_records import VerifiedGroup
+from ciphermq.crypto.keystore import keys
 from ciphermq.crypto.pki.verify import ChainVerifier
 from ciphermq.crypto.sealing import groups
 from ciphermq.crypto.sealing.groups import GroupKey
@@ -27,6 +28,8 @@ from ciphermq.errors import (
     KeyRecordRolledBack,
     KeyRecordSwapped,
 )
+from ciphermq.protocol import grouprecord
+from ciphermq.protocol.grouprecord import WrappedSecret
 from ciphermq.protocol.suites import Suite
 from support.groups import KEY, altered, group_record, with_member
 from support.sealing import DAY_MS, NOW_MS, MemoryAuthority, Party
@@ -124,6 +127,45 @@ def test_an_owner_s_wrong_records() -> None:
         assert bob.secret is not None
         with pytest.raises(KeyRecordMalformed, match=sentence):
             groups.open_keys(record, "bob", bob.secret, BOB.opener)
+
+
+def test_a_record_that_names_another_certificate_is_refused() -> None:
+    other = OURS.party("alice").signer.certificate_sha256
+    record = msgspec.structs.replace(grouprecord.parse(GOOD).record, certificate_sha256=other)
+    with pytest.raises(KeyRecordForged, match="names"):
+        verify(group_records.make(ALICE.signer, record))
+
+
+def open_bobs_wrap(secret: bytes, group_key_id: bytes, bobs_key_id: bytes) -> tuple[GroupKey, ...]:
+    """Open a record with `KEY`'s public key, in which the owner has wrapped `secret` for Bob."""
+    bob = BOB.receiver_key
+    info = groups._wrap_info("alice/jobs", group_key_id, "bob", bobs_key_id)
+    wrap = keys.wrap(bob.suite, bob.public_key, secret, info)
+    former_keys = groups._history_cipher(GroupKey(KEY.suite, secret)).encrypt(
+        bytes(12), b"", groups._named("alice/jobs", KEY.opener().key_id)
+    )
+    record = msgspec.structs.replace(grouprecord.parse(GOOD).record, former_keys=former_keys)
+    return groups.open_keys(record, "bob", WrappedSecret(bob.suite, bob.key_id, wrap), BOB.opener)
+
+
+def test_a_wrap_for_other_key_ids_is_refused() -> None:
+    of_group, of_bob = KEY.opener().key_id, BOB.opener.key_id
+    assert open_bobs_wrap(KEY.secret, of_group, of_bob) == (KEY,)
+    for key_ids in ((bytes(16), of_bob), (of_group, bytes(16))):
+        with pytest.raises(KeyRecordMalformed, match="opened"):
+            open_bobs_wrap(KEY.secret, *key_ids)
+
+
+def test_a_secret_that_does_not_fit_the_public_key_is_refused() -> None:
+    with pytest.raises(KeyRecordMalformed, match="another key"):
+        open_bobs_wrap(bytes(32), KEY.opener().key_id, BOB.opener.key_id)
+
+
+def test_another_groups_former_keys_are_refused() -> None:
+    former_keys = groups.encrypt_former("alice/others", KEY, [GroupKey.create(Suite.X25519)])
+    record = msgspec.structs.replace(grouprecord.parse(GOOD).record, former_keys=former_keys)
+    with pytest.raises(KeyRecordMalformed, match="damaged"):
+        keys_of(group_records.make(ALICE.signer, record), BOB)
 
 
 # --- dates, revocation --------------------------------------------------------------------------

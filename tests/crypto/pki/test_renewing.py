@@ -142,6 +142,18 @@ def test_a_request_for_anothers_name_is_forged(ca: Authority, tmp_path: Path) ->
         assert (outcome.result, outcome.holder, outcome.needs_operator) == ("forged", "", True)
 
 
+def test_a_signature_without_the_requests_label_is_refused(ca: Authority) -> None:
+    alice = Holder(ca, "alice")
+    body = RenewalRequest.parse(alice.asks(21)).body
+    assert decided(ca, body + alice.signer.sign(body), 21).result == "forged"
+
+
+def test_a_certificate_that_the_ca_has_no_record_of_is_not_renewed(ca: Authority) -> None:
+    alice = Holder(ca, "alice")
+    unrecorded = ca.successor(alice.certificate, day(1))
+    assert decided(ca, alice.asks(21, unrecorded), 21).result == "unknown"
+
+
 @pytest.mark.extended
 def test_no_byte_of_a_request_can_be_changed(ca: Authority) -> None:
     request = Holder(ca, "alice").asks(21)
@@ -237,6 +249,23 @@ def test_a_holder_takes_nothing_but_its_own_newer_certificate(
         with pytest.raises(CertificateError):
             check_answer(encode_answer(offered), [present], verifier_of(ca), day(21))
     assert check_answer(encode_answer([good]), [present], verifier_of(ca), day(21)) == (good,)
+
+
+def test_a_holder_refuses_a_certificate_that_only_names_its_ca(ca: Authority) -> None:
+    present = Holder(ca, "alice").certificate
+    genuine = ca.successor(present, day(20)).public_bytes(Encoding.DER)
+    forged = names.load(genuine[:-1] + bytes([genuine[-1] ^ 1]))  # the signature is at the end
+    with pytest.raises(CertificateError):
+        check_answer(encode_answer([forged]), [present], verifier_of(ca), day(21))
+
+
+def test_a_holder_refuses_an_older_certificate_for_tls(ca: Authority) -> None:
+    signing = Holder(ca, "alice").certificate
+    older_tls = Holder(ca, "alice", only_connects=True).certificate
+    present = [signing, ca.successor(older_tls, day(5))]
+    answer = encode_answer([ca.successor(signing, day(20)), older_tls])
+    with pytest.raises(CertificateError, match="not newer"):
+        check_answer(answer, present, verifier_of(ca), day(21))
 
 
 @pytest.mark.parametrize("days", [0, 30, 127, 128, 365])
