@@ -8,9 +8,13 @@ from typing import Any
 import pytest
 from msgspec import structs
 
+from ciphermq import Outbox, Receipts, verify_receipt
 from ciphermq.client import Client, Inbox
 from ciphermq.server.consuming import ConsumerHandler
+from ciphermq.server.engine.embedded.engine import EmbeddedEngine
 from support.broker import Broker
+from support.deployment import Deployment
+from support.waiting import until_async
 
 pytestmark = pytest.mark.extended
 
@@ -60,6 +64,74 @@ async def test_without_routes_the_receiver_warns_once(
     assert await first(bob, "refunds", 3) == ["charge", "charge", "refund"]
     assert sum("queue=refunds sent_to=queue:charges" in line for line in caplog.messages) == 1
     assert sum("sent_to" in line for line in caplog.messages) == 1
+
+
+def misroute_next_batch(monkeypatch: pytest.MonkeyPatch, queue: str) -> None:
+    """Let the broker store the next batch in `queue`, without changing any of its bytes."""
+    publish = EmbeddedEngine.publish
+
+    def misrouting(self: EmbeddedEngine, request: Any) -> Any:
+        monkeypatch.setattr(EmbeddedEngine, "publish", publish)
+        header = structs.replace(request.header, routing_key=queue)
+        return publish(self, structs.replace(request, header=header))
+
+    monkeypatch.setattr(EmbeddedEngine, "publish", misrouting)
+
+
+@pytest.mark.parametrize("routes", [None, ["notes"]], ids=["without routes", "with routes"])
+async def test_only_routes_stop_another_queue_from_signing_a_receipt(
+    deployment: Deployment,
+    broker: Broker,
+    alice: Client,
+    bob: Client,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    caplog: pytest.LogCaptureFixture,
+    routes: list[str] | None,
+) -> None:
+    for queue in ("charges", "notes"):
+        await bob.declare_queue(queue)
+    misroute_next_batch(monkeypatch, "notes")
+    policy = Receipts(resend_after=0.5 if routes else 3600)
+    with (
+        Outbox(tmp_path / "outbox", identity=alice.identity, receipts=policy) as outbox,
+        Inbox(tmp_path / "notes") as notes,
+        Inbox(tmp_path / "charges") as charges,
+    ):
+        sent = outbox.add("charge", to="bob", queue="charges")
+        async with alice.relay(outbox) as relay:
+            await until_async(lambda: relay.confirmed)
+            await alice.sender("bob", queue="notes").send("note")
+            handled = await first(bob, "notes", inbox=notes, routes=routes)
+            if routes:
+                assert (handled, outbox.state(sent).status) == (["note"], "sent")
+                assert await first(bob, "charges", inbox=charges, routes="charges") == ["charge"]
+            else:
+                assert (handled, broker.queue("charges")) == (["charge"], (0, 0))
+            state = await outbox.wait_async(sent, 20)
+    ca = deployment.ca_dir
+    proof = verify_receipt(state.receipts[0], sent, ca=ca / "ca.crt", crl=ca / "crl.pem")
+    assert (proof.done, proof.queue) == (True, "charges")
+    assert ("its own queue never handled" in caplog.text) == (routes is None)
+
+
+@pytest.mark.parametrize(("routes", "handled"), [(None, "for Mallory"), (["bob"], "for Bob")])
+async def test_only_routes_stop_a_groups_owner_from_readdressing_a_batch(
+    alice: Client,
+    bob: Client,
+    mallory: Client,
+    monkeypatch: pytest.MonkeyPatch,
+    caplog: pytest.LogCaptureFixture,
+    routes: list[str] | None,
+    handled: str,
+) -> None:
+    await mallory.groups.create("mallory/team")
+    misroute_next_batch(monkeypatch, "bob")
+    await alice.sender("mallory/team").send("for Mallory")
+    await alice.sender("bob").send("for Bob")
+    await mallory.groups.add("mallory/team", "bob")  # this needs no consent from Bob
+    assert await first(bob, "bob", senders=["alice"], routes=routes) == [handled]
+    assert ("meant for others" in caplog.text) == (routes is None)
 
 
 async def test_cant_get_a_message_past_senders(

@@ -92,7 +92,8 @@ class SenderGate:
     def _warn_of_detour(self, header: Header, queue: str) -> None:
         """Warn, once for each route, if the batch was addressed to a queue other than `queue`.
 
-        A hostile broker may have moved the batch, so that another queue's handler acts on it.
+        A hostile broker may have moved the batch, so that another queue's handler acts on it. The
+        batch is not refused, because retry queues and queues of dead letters get such batches too.
         """
         named = named_queues(header)
         if not named or queue in named or queue.removeprefix(ids.DEAD_PREFIX) in named:
@@ -102,7 +103,9 @@ class SenderGate:
             return
         self._warned.add((queue, route))
         _log.warning(
-            "a message arrived in a different queue than it was sent to; use `routes=` or "
+            "a message arrived in a different queue than it was sent to, and is accepted. A "
+            "hostile broker can do this to pass on a message that was meant for others, or to "
+            "get a receipt for a message that its own queue never handled; use `routes=` or "
             "`--route` to say which routes this receiver accepts",
             queue=queue,
             sent_to=route,
