@@ -163,8 +163,11 @@ class ClientContext:
         """Wait for a connection, send a request, and return its result.
 
         Set `again` if the request is safe to repeat. The request is then repeated if its connection
-        ends. If `retry` is set too, it is also repeated while the broker answers `Unavailable`. All
-        this happens within `limit` seconds, by default the request timeout.
+        ends. If `retry` is set too, it is also repeated while the broker answers `Unavailable`.
+
+        `limit` is how long to wait for a connection and to repeat the request, by default the
+        request timeout. It doesn't cover the wait for an answer, which can take another request
+        timeout. A caller that must end sooner needs its own `asyncio.timeout`.
 
         Raises the broker's refusal, `WaitTimeout`, or `ConnectionLost`. After `ConnectionLost`, the
         request may have been carried out.
@@ -180,8 +183,8 @@ class ClientContext:
     ) -> T:
         """Call `work` with a connection, and call it again if that connection ends.
 
-        With `retry`, also repeat it while the broker answers `Unavailable`. Give up after `limit`
-        seconds.
+        With `retry`, also repeat it while the broker answers `Unavailable`. Stop repeating after
+        `limit` seconds.
         """
         loop = asyncio.get_running_loop()
         deadline = loop.time() + limit
