@@ -79,7 +79,7 @@ def test_what_became_due_while_the_broker_was_away_is_ready() -> None:
     assert numbers(rig.deliveries()) == [1]
 
 
-def test_it_waits_counts_and_can_be_purged() -> None:
+def test_a_delayed_message_counts_towards_the_limit_and_can_be_purged() -> None:
     rig = Rig()
     rig.queue(max_messages=3)
     rig.publish(count=2, due_ms=in_minutes(1))
@@ -95,7 +95,7 @@ def test_it_waits_counts_and_can_be_purged() -> None:
     assert [held.bits for held in rig.deliveries()] == [0b111]
 
 
-def test_it_expires_by_its_own_time_to_live() -> None:
+def test_a_delayed_message_expires_by_its_own_time_to_live() -> None:
     rig = Rig()
     rig.queue()
     rig.publish(due_ms=in_minutes(2), expires_ms=in_minutes(3))
@@ -116,7 +116,7 @@ def test_a_queues_time_to_live_begins_when_it_is_due() -> None:
     assert rig.dead() == [(1, 1, "expired")]
 
 
-def test_it_is_due_in_each_queue() -> None:
+def test_a_delayed_message_becomes_due_in_each_of_its_queues() -> None:
     rig = Rig()
     rig.broker.topology.declare_exchange(ExchangeSpec("all", ExchangeType.FANOUT))
     for name in ("a", "b"):
@@ -139,7 +139,7 @@ def test_a_publish_that_the_disk_refuses_leaves_nothing() -> None:
     assert rig.deliveries() == []
 
 
-def test_delayed_messages_don_t_change_how_the_others_are_shared() -> None:
+def test_delayed_messages_do_not_change_how_the_others_are_shared() -> None:
     rig = Rig()
     rig.queue()
     rig.publish(count=1000, due_ms=in_minutes(1))

@@ -10,7 +10,7 @@ from ciphermq.server.broker.records import RecordKind, encode
 from support.broker_rig import START, Connection, ListLog, Rig
 
 
-def test_everything_that_lasts_is_there_again() -> None:
+def test_topology_messages_and_dead_letters_survive_a_restart() -> None:
     rig = Rig()
     rig.queue("plain", owner="ann", ttl_ms=100_000)
     rig.queue("inbox", inbox=True)
@@ -42,7 +42,7 @@ def test_everything_that_lasts_is_there_again() -> None:
     assert rig.dead("dead.plain") == [(1, 0b0100, "no")]
 
 
-def test_tries_last_and_back_off_does_not() -> None:
+def test_delivery_counts_survive_a_restart_and_back_off_does_not() -> None:
     rig = Rig()
     rig.queue(max_tries=3)
     rig.publish(count=2)
@@ -122,7 +122,7 @@ def test_time_goes_on_while_the_broker_is_down() -> None:
     assert rig.dead() == [(2, 1, "expired"), (1, 1, "expired")]
 
 
-def test_a_copy_replaces_what_was_said_before_and_is_replaced_by_what_is_said_later() -> None:
+def test_a_copy_overrides_earlier_records_and_later_records_override_it() -> None:
     rig = Rig()
     rig.queue(max_tries=9)
     rig.queue("other")
@@ -152,7 +152,7 @@ def test_a_copy_replaces_what_was_said_before_and_is_replaced_by_what_is_said_la
         assert entry.delivery_count(0b10000) == 0
 
 
-def test_the_place_is_that_of_the_last_copy_and_the_others_are_released() -> None:
+def test_recovery_uses_a_batchs_last_copy_and_releases_the_others() -> None:
     rig = Rig()
     rig.queue()
     rig.publish()

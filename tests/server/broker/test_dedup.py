@@ -34,7 +34,7 @@ def test_a_batch_forgotten_and_seen_again_lives_its_whole_window() -> None:
     ),
     st.integers(0, 60),
 )
-def test_what_is_written_down_again_is_what_was_remembered(
+def test_copied_records_restore_the_ids_of_a_dropped_segment(
     published: list[tuple[str, int, int]], before: int
 ) -> None:
     """Records before `before` are lost with their segment; copies make up for them."""

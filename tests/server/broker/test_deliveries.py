@@ -90,7 +90,7 @@ def test_a_consumer_that_is_not_writable_is_only_skipped() -> None:
     assert sorted(given) == [slow, fast]
 
 
-def test_nobody_writable_then_writable_again() -> None:
+def test_delivery_resumes_when_a_connection_is_writable_again() -> None:
     rig = Rig()
     rig.queue()
     _, connection = rig.consume()
@@ -442,7 +442,7 @@ def test_other_names_other_clients_and_no_name_supersede_nobody() -> None:
     assert rig.broker.counts()["consumers"] == 6
 
 
-def test_cancelled_keeps_what_is_unacked_unless_it_lets_go() -> None:
+def test_a_cancelled_consumer_keeps_unacked_messages_until_it_releases_them() -> None:
     rig = Rig()
     rig.queue()
     rig.publish()

@@ -78,7 +78,9 @@ def test_a_removed_pattern_leaves_the_others_and_nothing_else(
         ("a.b", "a.*", False),
     ],
 )
-def test_known_topics(pattern: str, key: str, match: bool) -> None:
+def test_example_topics_match_their_patterns_as_expected(
+    pattern: str, key: str, match: bool
+) -> None:
     matcher = TopicMatcher()
     matcher.add(pattern, "q")
     assert list(matcher.match(key)) == (["q"] if match else [])

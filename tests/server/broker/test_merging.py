@@ -71,7 +71,7 @@ def test_a_batch_counts_once_and_comes_back_as_one(restart: bool) -> None:
     assert (rig.info().batches, rig.info().bytes, rig.broker.state.batches) == (0, 0, {})
 
 
-def test_a_limited_dead_letter_queue_takes_them_all() -> None:
+def test_a_limited_dead_letter_queue_takes_all_messages_of_a_batch() -> None:
     rig = rejected(dead_letter_exchange="", dead_letter_key="graves")
     assert rig.info("graves").messages_ready == COUNT
 

@@ -117,7 +117,7 @@ def test_many_chunks_go_in_several_steps(
     assert not rig.broker.state.batches
 
 
-def test_what_is_there_is_not_stored_again(rig: PayloadRig) -> None:
+def test_a_duplicate_chunk_or_manifest_is_not_stored_again(rig: PayloadRig) -> None:
     first = rig.part(1)
     again = rig.part(1, later=5)
     assert again == Accepted(first.seq, first.seq, 0, duplicate=True)
@@ -182,7 +182,9 @@ def test_what_the_disk_had_no_space_for_can_come_again(rig: PayloadRig) -> None:
 
 
 @pytest.mark.parametrize("restarted", [False, True])
-def test_an_unfinished_one_goes_after_a_while(rig: PayloadRig, restarted: bool) -> None:
+def test_an_unfinished_payload_is_deleted_after_the_idle_timeout(
+    rig: PayloadRig, restarted: bool
+) -> None:
     rig.part(1)
     rig.sync()
     rig.advance(PAYLOAD_IDLE - 10)

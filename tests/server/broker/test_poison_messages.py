@@ -301,7 +301,7 @@ def test_a_receiver_that_comes_back_was_not_killed() -> None:
     assert not rig.deliveries()[0].candidates
 
 
-def test_those_killed_at_random_keep_the_order() -> None:
+def test_random_consumer_crashes_keep_the_order() -> None:
     chance = random.Random(7)
     rig = Rig()
     rig.queue()
@@ -429,7 +429,7 @@ def test_what_waits_behind_other_work_does_not_time_out() -> None:
     assert rig.deliveries() == []
 
 
-def test_work_that_took_too_long_is_not_done_again_if_nobody_has_begun() -> None:
+def test_a_late_ack_counts_if_the_message_has_not_been_redelivered() -> None:
     rig = Rig()
     rig.queue(ack_timeout_ms=1000)
     rig.publish(count=3)

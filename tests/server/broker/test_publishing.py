@@ -75,7 +75,7 @@ def test_one_record_lists_all_queues() -> None:
     assert [rig.info(name).messages_ready for name in ("a", "b", "c")] == [1, 1, 1]
 
 
-def test_refused_whole_if_one_queue_is_full() -> None:
+def test_a_publish_is_refused_whole_if_one_queue_is_full() -> None:
     rig = Rig()
     rig.broker.topology.declare_exchange(ExchangeSpec("e", ExchangeType.FANOUT))
     rig.queue("wide")

@@ -58,7 +58,7 @@ def test_forty_jobs_sent_together_are_ten_for_each_of_four() -> None:
     assert rig.info().messages_unacked == 40
 
 
-def test_those_who_take_one_at_a_time_end_together() -> None:
+def test_consumers_with_a_credit_of_one_get_equal_shares() -> None:
     rig = Rig()
     rig.queue()
     for _ in range(4):
@@ -81,7 +81,7 @@ def test_a_batch_is_not_sent_too_often(consumers: int, credit: int) -> None:
     assert deliveries <= consumers * (14 if credit == 1 else 8)
 
 
-def test_those_who_come_later_have_their_share() -> None:
+def test_a_consumer_that_joins_later_gets_a_share_of_the_batch() -> None:
     rig = Rig()
     rig.queue()
     rig.publish(count=40)
@@ -94,7 +94,7 @@ def test_those_who_come_later_have_their_share() -> None:
 
 
 @pytest.mark.parametrize("size", [1000, 10_000, 100_000])
-def test_nor_is_a_small_one(size: int) -> None:
+def test_sharing_a_small_batch_sends_a_bounded_number_of_bytes(size: int) -> None:
     rig = Rig()
     rig.queue()
     for _ in range(4):
@@ -125,7 +125,7 @@ def test_whole_batches_go_out_while_much_waits() -> None:
     assert parts == [100] * 20
 
 
-def test_who_is_slow_does_not_keep_the_rest_of_a_batch() -> None:
+def test_a_slow_consumer_does_not_hold_the_rest_of_a_batch() -> None:
     rig = Rig()
     rig.queue()
     slow, quick = rig.consume(credit=1), rig.consume(credit=1)

@@ -9,7 +9,7 @@ from ciphermq.server.broker import BrokerLimits
 from support.broker_rig import Connection, Rig
 
 
-def test_declaring_what_exists_is_agreement_whoever_owns_it() -> None:
+def test_an_identical_declaration_succeeds_and_keeps_the_owner() -> None:
     rig = Rig()
     rig.queue(owner="ann", ttl_ms=5)
     rig.publish()
@@ -36,7 +36,7 @@ def test_declaring_what_exists_is_agreement_whoever_owns_it() -> None:
         ("ack_timeout_ms", 7),
     ],
 )
-def test_declaring_it_otherwise_is_refused_with_the_member(member: str, value: object) -> None:
+def test_a_conflicting_declaration_is_refused_with_the_property(member: str, value: object) -> None:
     rig = Rig()
     rig.queue()
     with pytest.raises(PreconditionFailed, match=rf"'q'.*{member} .*{value!r}"):
@@ -99,7 +99,7 @@ def test_a_dead_letter_queue_can_be_declared_as_it_will_be() -> None:
         rig.queue("dead.dead.q")
 
 
-def test_numbers_are_limited() -> None:
+def test_queues_exchanges_and_bindings_are_limited_in_number() -> None:
     rig = Rig(BrokerLimits(max_queues=2, max_exchanges=1, max_bindings=1))
     rig.queue("a")
     rig.queue("b")
@@ -120,7 +120,7 @@ def test_numbers_are_limited() -> None:
     assert rig.broker.counts()["bindings"] == 0
 
 
-def test_the_default_exchange_is_nobodys() -> None:
+def test_the_default_exchange_cannot_be_declared_deleted_or_bound() -> None:
     rig = Rig()
     rig.queue()
     for attempt in (
@@ -133,7 +133,7 @@ def test_the_default_exchange_is_nobodys() -> None:
             attempt()
 
 
-def test_what_is_not_there_is_not_found() -> None:
+def test_operations_on_missing_objects_raise_not_found() -> None:
     rig = Rig()
     rig.queue()
     rig.broker.topology.declare_exchange(ExchangeSpec("e"))
@@ -176,7 +176,7 @@ def test_deleting_a_queue_takes_its_messages_bindings_and_consumers() -> None:
     assert counts["batches"] == counts["deliveries"] == counts["consumers"] == 0
 
 
-def test_deleting_only_if_empty_or_unused() -> None:
+def test_if_empty_and_if_unused_prevent_a_deletion() -> None:
     rig = Rig()
     rig.queue()
     rig.publish()

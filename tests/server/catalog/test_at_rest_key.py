@@ -21,12 +21,12 @@ def key(tmp_path: Path) -> AtRestKey:
     return AtRestKey.create(tmp_path / "at-rest.key")
 
 
-def test_it_is_private(key: AtRestKey, tmp_path: Path) -> None:
+def test_the_key_file_is_private(key: AtRestKey, tmp_path: Path) -> None:
     assert stat.S_IMODE((tmp_path / "at-rest.key").stat().st_mode) == 0o600
     assert "key" not in vars(key)
 
 
-def test_it_opens_what_it_sealed(key: AtRestKey, tmp_path: Path) -> None:
+def test_a_reloaded_key_opens_what_was_sealed(key: AtRestKey, tmp_path: Path) -> None:
     loaded = AtRestKey.load(tmp_path / "at-rest.key")
     sealed = key.seal("a", 1, b"record")
     assert loaded.open("a", 1, sealed) == b"record"
@@ -52,26 +52,26 @@ def test_every_flipped_byte_is_noticed(key: AtRestKey) -> None:
             key.open("a", 1, sealed[:length])
 
 
-def test_it_is_never_made_twice(key: AtRestKey, tmp_path: Path) -> None:
+def test_an_existing_key_file_is_not_overwritten(key: AtRestKey, tmp_path: Path) -> None:
     del key
     with pytest.raises(CatalogError, match="already"):
         AtRestKey.create(tmp_path / "at-rest.key")
 
 
-def test_one_that_others_can_read_is_refused(key: AtRestKey, tmp_path: Path) -> None:
+def test_a_key_file_that_others_can_read_is_refused(key: AtRestKey, tmp_path: Path) -> None:
     del key
     (tmp_path / "at-rest.key").chmod(0o644)
     with pytest.raises(CatalogError, match="chmod 600"):
         AtRestKey.load(tmp_path / "at-rest.key")
 
 
-def test_one_that_is_missing(tmp_path: Path) -> None:
+def test_a_missing_key_file_names_its_setting(tmp_path: Path) -> None:
     with pytest.raises(CatalogError, match=r"storage\.at_rest_key_path"):
         AtRestKey.load(tmp_path / "nothing")
 
 
 @pytest.mark.parametrize("content", [b"", b"00" * 31, b"00" * 33, b"zz" * 32, b"\0" * 32])
-def test_one_that_is_no_key(tmp_path: Path, content: bytes) -> None:
+def test_a_malformed_key_file_is_refused(tmp_path: Path, content: bytes) -> None:
     path = tmp_path / "at-rest.key"
     path.touch(0o600)
     path.write_bytes(content)
@@ -79,7 +79,7 @@ def test_one_that_is_no_key(tmp_path: Path, content: bytes) -> None:
         AtRestKey.load(path)
 
 
-def test_it_can_not_be_written_everywhere(tmp_path: Path) -> None:
+def test_an_unwritable_key_path_is_named(tmp_path: Path) -> None:
     with pytest.raises(CatalogError, match="missing/key"):
         AtRestKey.create(tmp_path / "missing" / "key")
 

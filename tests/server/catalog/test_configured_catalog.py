@@ -23,7 +23,7 @@ def configured(directory: Path, text: str) -> Catalog:
     return configured_catalog(load_server_settings(path))
 
 
-async def test_without_a_database_it_is_sqlite(tmp_path: Path) -> None:
+async def test_the_catalog_is_sqlite_without_a_database_section(tmp_path: Path) -> None:
     AtRestKey.create(tmp_path / "at-rest.key")
     catalog = configured(tmp_path, "")
     assert isinstance(catalog, SqliteCatalog)
@@ -45,7 +45,7 @@ async def test_a_configuration_with_an_aes_key_needs_no_key_file(tmp_path: Path)
     await again.stop()
 
 
-def test_with_a_database_it_is_postgresql(tmp_path: Path) -> None:
+def test_the_catalog_is_postgresql_with_a_database_section(tmp_path: Path) -> None:
     catalog = configured(tmp_path, f"[storage]\nat_rest_key_path = ''\n[database]\n{ENCRYPTION}")
     assert isinstance(catalog, PostgresCatalog)
     assert catalog.stats()["kind"] == "postgresql"

@@ -54,7 +54,7 @@ class TestBehindPgBouncer(CatalogConformance):
 
 
 @pytest.mark.parametrize("port", MODES, indirect=True)
-async def test_look_ups_together_with_writes(open_catalog: Opener) -> None:
+async def test_look_ups_are_correct_during_concurrent_writes(open_catalog: Opener) -> None:
     """With more requests than sessions, each finds the state that others have left in one."""
     async with open_catalog() as one, open_catalog() as other:
         for number in range(20):

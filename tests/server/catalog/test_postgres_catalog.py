@@ -59,7 +59,7 @@ class TestPostgresCatalog(CatalogConformance):
         ({"tls": "verify"}, "database.tls"),
     ],
 )
-async def test_a_database_that_can_not_be_used_is_named(
+async def test_a_database_that_cannot_be_used_is_named(
     server: Postgres, database: str, changes: dict[str, object], named: str
 ) -> None:
     if "port" in changes:
@@ -79,7 +79,7 @@ async def test_a_database_that_can_not_be_used_is_named(
         ("public_keys (client_id INTEGER)", "integer"),
     ],
 )
-async def test_a_table_that_is_not_1x_s_is_left_alone(
+async def test_a_table_that_is_not_1xs_is_left_alone(
     server: Postgres, database: str, table: str, named: str
 ) -> None:
     await server.execute(f"CREATE TABLE {table}", database)
@@ -98,7 +98,9 @@ async def test_an_unknown_host_is_named(server: Postgres, monkeypatch: pytest.Mo
         assert named in error
 
 
-async def test_a_user_who_may_not_make_tables(server: Postgres, database: str) -> None:
+async def test_a_user_who_cannot_create_tables_is_shown_the_grant(
+    server: Postgres, database: str
+) -> None:
     name = f"poor_{secrets.token_hex(4)}"
     await server.execute(f"CREATE USER {name} PASSWORD 'poor secret'", database)
     catalog = postgres_catalog(server, database, user=name, password="poor secret")
@@ -234,7 +236,7 @@ async def test_an_unusable_ca_file_is_named(tls_server: Postgres, tmp_path: Path
     assert f"database.ca_cert_path = {path}" in error
 
 
-async def test_a_warning_for_an_unverified_database_elsewhere(
+async def test_an_unverified_remote_database_gets_a_warning(
     server: Postgres,
     database: str,
     caplog: pytest.LogCaptureFixture,

@@ -171,7 +171,7 @@ async def test_a_table_that_is_gone_is_waited_for(
         assert await catalog.trace(BATCH_ID) is not None
 
 
-async def test_metadata_is_written_although_it_can_not_be_pruned(
+async def test_metadata_is_written_although_it_cannot_be_pruned(
     server: Postgres, database: str, open_catalog: Opener, caplog: pytest.LogCaptureFixture
 ) -> None:
     async with open_catalog() as catalog:

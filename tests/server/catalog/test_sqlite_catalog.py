@@ -81,7 +81,7 @@ async def test_a_stolen_disk_reveals_no_key_record(open_catalog: Opener, tmp_pat
             assert stat.S_IMODE(path.stat().st_mode) == 0o600
 
 
-async def test_a_record_can_not_be_moved_under_another_name(
+async def test_a_record_cannot_be_moved_under_another_name(
     open_catalog: Opener, path: Path
 ) -> None:
     async with open_catalog() as catalog:
@@ -99,7 +99,7 @@ async def test_a_record_can_not_be_moved_under_another_name(
             await catalog.get_key("alice")
 
 
-async def test_a_record_can_not_be_given_another_version(open_catalog: Opener, path: Path) -> None:
+async def test_a_record_cannot_be_given_another_version(open_catalog: Opener, path: Path) -> None:
     async with open_catalog() as catalog:
         await catalog.put_key("a", 1, b"record")
     with sqlite3.connect(path) as database:
@@ -145,7 +145,9 @@ async def test_a_newer_catalog_is_refused(open_catalog: Opener, path: Path) -> N
             pass
 
 
-async def test_a_file_that_is_no_catalog(open_catalog: Opener, path: Path) -> None:
+async def test_a_file_that_is_not_a_database_is_refused_with_the_remedy(
+    open_catalog: Opener, path: Path
+) -> None:
     path.write_bytes(b"this is no database at all" * 100)
     with pytest.raises(CatalogError, match=r"catalog\.db.*journal repair"):
         async with open_catalog():
@@ -153,7 +155,7 @@ async def test_a_file_that_is_no_catalog(open_catalog: Opener, path: Path) -> No
 
 
 @pytest.mark.extended
-def test_a_disk_that_is_full_when_it_is_opened(tmp_path: Path) -> None:
+def test_a_full_disk_at_the_start_is_reported(tmp_path: Path) -> None:
     with small_disk(tmp_path, 1 << 20) as disk:
         inside = [
             "nsenter",
@@ -173,7 +175,7 @@ def test_a_disk_that_is_full_when_it_is_opened(tmp_path: Path) -> None:
     assert re.search(r"catalog\.db.* full\b", ended.stderr.splitlines()[-1])
 
 
-async def test_a_directory_that_is_not_there(key: AtRestKey, tmp_path: Path) -> None:
+async def test_a_missing_directory_is_named(key: AtRestKey, tmp_path: Path) -> None:
     with pytest.raises(CatalogError, match="missing/catalog"):
         await SqliteCatalog(tmp_path / "missing" / "catalog.db", key).start()
 
@@ -193,7 +195,7 @@ async def test_a_crash_in_a_migration_leaves_an_empty_catalog_usable(
         assert await catalog.keys() == []
 
 
-async def test_metadata_that_can_not_be_written_is_counted_and_keys_go_on(
+async def test_metadata_that_cannot_be_written_is_counted_and_keys_go_on(
     open_catalog: Opener, path: Path
 ) -> None:
     async with open_catalog() as catalog:

@@ -195,7 +195,7 @@ async def test_reading_ahead_is_bounded(running: Open) -> None:
     assert most <= 5
 
 
-async def test_a_consumer_that_ends_while_its_batches_are_read(
+async def test_a_consumer_that_ends_during_a_disk_read_gets_no_delivery(
     running: Open, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     engine = await running(fresh=1)
@@ -549,7 +549,7 @@ async def test_a_failed_sync_is_final(running: Open) -> None:
     assert back[0].batch_id == kept.header.batch_id
 
 
-async def test_two_brokers_on_one_directory(running: Open, tmp_path: Path) -> None:
+async def test_a_second_broker_on_one_directory_is_refused(running: Open, tmp_path: Path) -> None:
     await running()
     other = EmbeddedEngine(tmp_path / "journal")
     with pytest.raises(JournalInUse, match=str(tmp_path / "journal")):
@@ -570,7 +570,7 @@ async def test_what_was_accepted_is_confirmed_before_the_end(running: Open) -> N
     assert len(await fetch(engine, messages=100)) == 30
 
 
-async def test_the_end_comes_while_batches_are_read(running: Open) -> None:
+async def test_a_stop_during_a_disk_read_loses_no_batch(running: Open) -> None:
     engine = await running(fresh=1)
     sent = [batch(size=200 * KIB) for _ in range(30)]
     await publish(engine, *sent)
@@ -586,7 +586,7 @@ async def test_the_end_comes_while_batches_are_read(running: Open) -> None:
     assert [each.batch_id for each in back] == [each.header.batch_id for each in sent]
 
 
-async def test_limits_are_the_options(running: Open) -> None:
+async def test_the_engine_applies_the_limits_in_its_options(running: Open) -> None:
     engine = await running(max_queues=1, max_dedup_entries=16, dedup_window_ms=1000)
     with pytest.raises(ResourceLimit, match=r"max_queues.*\b1\b"):
         await engine.declare_queue(QueueSpec("p"))
@@ -633,7 +633,7 @@ async def test_a_restart_goes_on_where_it_stopped_timers_and_all(running: Open) 
     assert dead.dead.reason == "expired"
 
 
-async def test_many_consumers_and_queues(running: Open) -> None:
+async def test_consumers_of_many_queues_get_equal_shares(running: Open) -> None:
     engine = await running()
     names = [f"q{n}" for n in range(50)]
     for name in names:

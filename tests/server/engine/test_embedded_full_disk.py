@@ -123,7 +123,9 @@ async def start(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Start]:
 
 @pytest.mark.parametrize("restart", [False, True])
 @pytest.mark.parametrize("segments", [0.7, 6])
-async def test_consuming_the_oldest_fifth(start: Start, segments: float, restart: bool) -> None:
+async def test_consuming_the_oldest_fifth_frees_a_full_disk(
+    start: Start, segments: float, restart: bool
+) -> None:
     rig = await start(segments)
     await rig.fill(lambda _: "a")
     if restart:
@@ -142,7 +144,7 @@ LAYOUTS: dict[str, Callable[[int], str]] = {
 
 @pytest.mark.parametrize("restart", [False, True])
 @pytest.mark.parametrize("layout", LAYOUTS)
-async def test_purging_a_small_queue_beside_one_that_nobody_reads(
+async def test_purging_a_small_queue_beside_an_unread_one_frees_a_full_disk(
     start: Start, layout: str, restart: bool
 ) -> None:
     rig = await start()
@@ -154,7 +156,7 @@ async def test_purging_a_small_queue_beside_one_that_nobody_reads(
     await rig.recovers()
 
 
-async def test_another_program_fills_the_disk_after_the_acks(start: Start) -> None:
+async def test_compaction_starts_when_another_program_fills_the_disk(start: Start) -> None:
     """No record follows that could make the journal notice."""
     rig = await start(100)
     for _ in range(120):
@@ -176,7 +178,7 @@ async def test_a_reserve_too_small_for_copies_is_left_to_the_acks(start: Start) 
     await rig.recovers()
 
 
-async def test_a_quota_that_the_file_system_does_not_report(
+async def test_the_engine_recovers_from_an_unreported_quota(
     start: Start, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     rig = await start()
@@ -201,7 +203,9 @@ async def test_a_full_disk_of_live_messages_is_not_compacted(start: Start) -> No
 
 
 @pytest.mark.parametrize("calls", [1, 4, 9, 15, 24, 37, 50, 70])
-async def test_a_crash_while_a_full_disk_is_compacted(start: Start, calls: int) -> None:
+async def test_the_engine_recovers_from_a_crash_while_compacting_a_full_disk(
+    start: Start, calls: int
+) -> None:
     rig = await start()
     await rig.fill(LAYOUTS["newest"])
     await rig.purge("b")

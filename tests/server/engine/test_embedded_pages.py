@@ -143,7 +143,7 @@ async def test_a_start_needs_little_memory_too(start: Start, checkpoint: int) ->
     await expect(engine, sent)
 
 
-async def test_a_start_that_had_to_read_much_spares_the_next_one_that(start: Start) -> None:
+async def test_a_start_that_replays_many_records_writes_a_checkpoint(start: Start) -> None:
     sent = await fill(await start(), 400)
     engine = await start(checkpoint=100)
     assert engine.stats()["checkpoints"] == 0  # so few are read again as quickly

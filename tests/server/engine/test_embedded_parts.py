@@ -104,7 +104,7 @@ async def test_a_group_refused_whole_holds_up_nobody_either() -> None:
         assert isinstance(each.exception(), NoSpace)
 
 
-async def test_a_failure_reaches_all() -> None:
+async def test_a_failure_reaches_every_waiter() -> None:
     confirms, loop = DurabilityWaiters(), asyncio.get_running_loop()
     waiting = [confirms.wait(loop, lsn) for lsn in (1, 2)]
     waiting[0].cancel()
@@ -122,7 +122,7 @@ async def test_a_cancelled_waiter_is_skipped() -> None:
     assert stays.done()
 
 
-async def test_one_payload_that_nobody_takes_keeps_nothing_of_those_that_come_and_go(
+async def test_one_unconsumed_payload_does_not_make_the_cache_grow(
     tmp_path: Path,
 ) -> None:
     payloads = PayloadCache(Journal(tmp_path), asyncio.get_running_loop(), 1000)

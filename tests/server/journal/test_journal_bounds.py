@@ -152,7 +152,7 @@ def crashes(log: Log, work: Callable[[SimDisk], object]) -> list[SimDisk]:
 
 
 @pytest.mark.parametrize("loss", ["oldest", "newest", "newest has no bytes", "bounds"])
-def test_a_crash_while_a_loss_is_accepted(loss: str) -> None:
+def test_a_repair_that_crashes_while_accepting_a_loss_can_be_repeated(loss: str) -> None:
     log = Log()
     LOSSES[loss](log)
     whole = log.copy()
@@ -226,7 +226,7 @@ def test_what_an_older_version_has_compacted_after_a_kill_needs_a_repair() -> No
     assert found_on(log.disk)[-1] == owner.written[-1]
 
 
-def test_the_file_of_bounds_byte_by_byte() -> None:
+def test_the_bounds_file_has_the_pinned_bytes() -> None:
     disk = SimDisk()
     disk.make_directory(DIRECTORY)
     bounds = Bounds(b"J" * 16, first=2, last=3, marker=b"M" * 8, sequence=258, closed=True)

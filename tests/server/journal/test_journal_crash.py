@@ -193,7 +193,7 @@ def test_work_goes_on_after_a_crash(workload: Callable[[Run], None]) -> None:
             assert found_on(disk.after_crash("nothing")) == owner.written
 
 
-def test_the_workloads_do_what_they_are_for() -> None:
+def test_the_crash_workloads_drop_segments_and_fill_the_disk() -> None:
     run = Run(plain, SimDisk())
     assert run.owner is not None
     assert run.owner.dropped >= 2

@@ -135,7 +135,7 @@ def test_junk_after_the_end_hides_no_damage_of_the_last_payload() -> None:
         journal.read(location)
 
 
-def test_nor_does_a_segment_begun_behind_it() -> None:
+def test_a_new_segment_hides_no_damage_of_the_last_payload() -> None:
     log = Log()
     lsn = log.records[-2][0]
     location = log.located[lsn]

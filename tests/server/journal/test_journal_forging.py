@@ -65,11 +65,11 @@ def torn_after(payload: bytes) -> None:
     assert found_on(disk)[-1][3] == payload
 
 
-def test_groups_of_another_segment_with_known_secret_are_nothing() -> None:
+def test_groups_forged_with_another_segments_secret_are_ignored() -> None:
     torn_after(forged_groups(new_header(1, 1), 3))
 
 
-def test_copies_of_this_segments_own_bytes_are_nothing_elsewhere() -> None:
+def test_a_segments_own_bytes_are_invalid_at_another_offset() -> None:
     """Even one who can read the disk gains nothing by copying: offsets enter the checksums."""
     disk = SimDisk()
     owner = Owner(disk, segment_size=256 * KIB)
@@ -90,7 +90,7 @@ def test_copies_of_this_segments_own_bytes_are_nothing_elsewhere() -> None:
         assert found_on(found) == before
 
 
-def test_zeros_and_noise_are_nothing() -> None:
+def test_zeros_and_noise_are_not_taken_for_groups() -> None:
     torn_after(bytes(20_000))
     torn_after(random.Random(5).randbytes(20_000))
 

@@ -99,7 +99,7 @@ def test_a_lost_first_snapshot_is_replaced_by_the_next() -> None:
     assert is_subsequence(found[1:], log.records)
 
 
-def test_if_no_snapshot_is_left_it_says_so() -> None:
+def test_a_repair_reports_when_no_snapshot_is_left() -> None:
     disk = SimDisk()
     owner = Owner(disk)
     for _ in range(3):

@@ -46,7 +46,7 @@ def test_every_damage_is_listed_with_its_place() -> None:
     assert found.torn.size == len(b"unfinished")
 
 
-def test_segments_in_numbers() -> None:
+def test_stats_count_the_records_and_bytes_of_each_segment() -> None:
     log = Log()
     rows = stats(DIRECTORY, files=log.disk)
     assert [row.segment for row in rows] == log.segments

@@ -112,7 +112,7 @@ def test_what_is_released_after_its_segment_went_changes_nothing() -> None:
 
 
 @given(st.lists(st.integers(0, 3000), min_size=1, max_size=60), st.integers(0, 1 << 30))
-def test_the_same_is_live_after_a_restart(sizes: list[int], seed: int) -> None:
+def test_usage_statistics_are_the_same_after_a_restart(sizes: list[int], seed: int) -> None:
     disk = SimDisk()
     owner = Owner(disk)
     for size in sizes:

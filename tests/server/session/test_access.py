@@ -79,7 +79,7 @@ EXPECTED = {
 
 
 @pytest.mark.parametrize("kind", list(ResourceKind))
-def test_every_action_on_every_kind(kind: ResourceKind) -> None:
+def test_each_action_on_each_resource_is_allowed_as_the_table_says(kind: ResourceKind) -> None:
     members = {MEMBER} if kind is ResourceKind.GROUP else ()
     resource = Resource(kind, "thing", OWNER, frozenset(members))
     for action in Action:
@@ -101,7 +101,7 @@ def test_the_table_has_no_rows_that_are_not_expected() -> None:
     assert set(RIGHTS) == set(EXPECTED)
 
 
-def test_a_refusal_says_who_what_and_who_may() -> None:
+def test_a_refusal_names_the_client_the_action_and_who_is_allowed() -> None:
     with pytest.raises(AccessRefused, match=r"'bob'.*consume.*'alice'.*owner"):
         ACCESS.require("bob", Action.CONSUME, Resource(ResourceKind.INBOX, "alice", "alice"))
     with pytest.raises(AccessRefused, match=r"owner.*administrator"):
@@ -131,14 +131,14 @@ def test_rules_neither_add_nor_remove_members() -> None:
             access.require(other, Action.CONSUME, group)
 
 
-def test_what_nobody_owns_is_the_administrators() -> None:
+def test_an_unowned_queue_belongs_to_the_administrator() -> None:
     thing = Resource(ResourceKind.QUEUE, "jobs")
     assert ACCESS.decide("admin", Action.CONSUME, thing)
     assert not ACCESS.decide("bob", Action.CONSUME, thing)
     assert not ACCESS.decide("", Action.CONSUME, Resource(ResourceKind.QUEUE, "jobs", "alice"))
 
 
-def test_queues_that_nobody_declares_by_hand() -> None:
+def test_inboxes_and_dead_letter_queues_cannot_be_declared() -> None:
     with pytest.raises(AccessRefused, match="dead-letter"):
         queue_to_declare("dead.jobs", "alice")
     with pytest.raises(AccessRefused, match="inbox"):

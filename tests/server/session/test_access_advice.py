@@ -39,7 +39,7 @@ def questions(number):
 
 
 @pytest.mark.parametrize("rules", [(), (rule(),), (rule(keep_ownership=True),)])
-def test_a_suggested_rule_allows_it_again_and_takes_nothing(rules):
+def test_a_suggested_rule_allows_the_refused_action_and_removes_no_right(rules):
     before, tried = Access(AccessSection(rules=rules)), 0
     allowed = [each for each in questions(1) if before.decide("bob", *each)]
     for question, next_time in zip(questions(1), questions(2), strict=True):

@@ -68,13 +68,15 @@ SHOWS_NOTHING: dict[FrameType, dict[str, Any]] = {
 """Lists and traces leave out what the client may not see."""
 
 
-def test_every_command_is_here() -> None:
+def test_every_client_frame_is_listed() -> None:
     sent = {kind for kind, rule in RULES.items() if rule.client}
     listed = {FrameType.PUBLISH, *CONNECTION_ONLY, *REQUESTS, *SHOWS_NOTHING}
     assert listed == sent
 
 
-async def test_no_command_of_cmq2_gets_past(rig: Rig, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_every_cmq2_command_asks_the_access_policy(
+    rig: Rig, monkeypatch: pytest.MonkeyPatch
+) -> None:
     alice = await rig.registered("alice")
     await alice.ask(frames.Declare, queue={"name": "jobs"})
     await alice.ask(frames.Declare, exchange={"name": "news"})

@@ -106,7 +106,9 @@ async def test_the_administer_rule_makes_an_administrator(start: Callable[..., A
         await alice.ask(Consume, queue="bob")
 
 
-async def test_a_closed_default_exchange(start: Callable[..., Any]) -> None:
+async def test_a_closed_default_exchange_refuses_clients_without_a_right(
+    start: Callable[..., Any],
+) -> None:
     rules = (rule("carol", "publish", "configure", objects=("queue:bob", "queue:hers")),)
     rig: Rig = await start(access={"default_exchange": "closed", "rules": rules})
     await rig.registered("bob")
@@ -187,7 +189,7 @@ async def test_rules_are_taken_over_and_a_bad_file_is_refused_whole(
         await bob.ask(Peek, queue="jobs")
 
 
-async def test_what_else_is_new_in_the_file_counts_later(
+async def test_a_reload_names_the_changed_sections_that_need_a_restart(
     live: Rig, own: Deployment, caplog: pytest.LogCaptureFixture
 ) -> None:
     text = own.config.read_text()

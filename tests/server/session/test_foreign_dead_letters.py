@@ -53,7 +53,7 @@ async def strict(start: Start) -> tuple[Rig, Client, Client]:
 
 
 @pytest.mark.parametrize("key", ["refunds", "bob", "dead.refunds"])
-async def test_not_through_the_default_exchange_to_a_queue_that_comes_later(
+async def test_dead_letters_do_not_reach_a_foreign_queue_that_is_declared_later(
     strict: tuple[Rig, Client, Client], key: str
 ) -> None:
     rig, bob, carol = strict
@@ -65,7 +65,9 @@ async def test_not_through_the_default_exchange_to_a_queue_that_comes_later(
     assert waiting(rig, key, "dead.stats") == [*before, 1]
 
 
-async def test_not_by_the_routing_key_of_the_message(strict: tuple[Rig, Client, Client]) -> None:
+async def test_a_routing_key_leads_no_dead_letter_into_a_foreign_queue(
+    strict: tuple[Rig, Client, Client],
+) -> None:
     rig, bob, carol = strict
     await bob.ask(Declare, queue={"name": "refunds"})
     await carol.ask(Declare, queue={"name": "stats", "dead_letter_exchange": ""})
@@ -75,7 +77,9 @@ async def test_not_by_the_routing_key_of_the_message(strict: tuple[Rig, Client, 
     assert waiting(rig, "refunds", "dead.stats") == [0, 1]
 
 
-async def test_not_through_a_later_binding(strict: tuple[Rig, Client, Client]) -> None:
+async def test_a_later_binding_leads_no_dead_letter_into_a_foreign_queue(
+    strict: tuple[Rig, Client, Client],
+) -> None:
     rig, bob, carol = strict
     await bob.ask(Declare, queue={"name": "refunds"})
     await carol.ask(Declare, exchange={"name": "failed", "type": "fanout"})
@@ -88,7 +92,7 @@ async def test_not_through_a_later_binding(strict: tuple[Rig, Client, Client]) -
     assert waiting(rig, "refunds", "hers", "dead.stats") == [0, 1, 0]
 
 
-async def test_not_by_a_redrive_to_a_name_that_has_changed_hands(
+async def test_a_redrive_to_a_queue_with_a_new_owner_is_refused(
     strict: tuple[Rig, Client, Client],
 ) -> None:
     rig, bob, carol = strict
@@ -104,7 +108,7 @@ async def test_not_by_a_redrive_to_a_name_that_has_changed_hands(
     assert await carol.ask(Redrive, queue="hers") == 1
 
 
-async def test_not_by_taking_the_name_of_a_queue_whose_dead_letters_are_left(
+async def test_a_queues_name_cannot_be_taken_while_its_dead_letters_remain(
     strict: tuple[Rig, Client, Client],
 ) -> None:
     _, bob, carol = strict
@@ -117,7 +121,9 @@ async def test_not_by_taking_the_name_of_a_queue_whose_dead_letters_are_left(
     await carol.ask(Declare, queue={"name": "refunds"})
 
 
-async def test_only_the_rule_for_it_allows_it(strict: tuple[Rig, Client, Client]) -> None:
+async def test_only_an_explicit_rule_lets_dead_letters_into_a_foreign_queue(
+    strict: tuple[Rig, Client, Client],
+) -> None:
     rig, bob, carol = strict
     await bob.ask(Declare, queue={"name": "refunds"})
     await carol.ask(Declare, queue=TO_REFUNDS)

@@ -31,7 +31,7 @@ def no_extensions(monkeypatch: pytest.MonkeyPatch) -> None:
     ],
     ids=["v1", "zmq"],
 )
-async def test_a_server_whose_settings_need_one_refuses_to_start(
+async def test_a_server_whose_settings_need_a_missing_extension_refuses_to_start(
     start: Callable[..., Any], options: dict[str, Any], setting: str, extension: str
 ) -> None:
     with pytest.raises(NotInstalled) as caught:

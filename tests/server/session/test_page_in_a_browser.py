@@ -61,7 +61,9 @@ def address(broker: Broker, host: str = "127.0.0.1") -> str:
     return f"http://{host}:{broker.settings.http.address.port}/"
 
 
-def test_it_is_live_and_untrusted_names_stay_text(window: Browser, broker: Broker) -> None:
+def test_the_page_updates_in_place_and_untrusted_names_stay_text(
+    window: Browser, broker: Broker
+) -> None:
     declare(broker, EVIL)
     window.complaints()
     window.open(address(broker))
@@ -225,7 +227,7 @@ def test_a_chart_has_axes_fills_its_width_and_tells_values(window: Browser, brok
     assert window.complaints() == []
 
 
-def test_it_fits_a_telephone_light_and_dark_and_needs_no_mouse(
+def test_the_page_fits_a_phone_has_two_themes_and_needs_no_mouse(
     window: Browser, broker: Broker
 ) -> None:
     declare(broker, "telephone")

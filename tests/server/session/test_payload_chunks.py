@@ -76,7 +76,7 @@ async def test_operators_see_payloads_apart_from_messages(start: Callable[..., A
     assert f"ciphermq_payload_bytes {2 * len(part(1))}" in metrics
 
 
-async def test_a_payload_is_its_senders(rig: Rig) -> None:
+async def test_only_its_sender_can_add_chunks_to_a_payload(rig: Rig) -> None:
     alice, mallory = await rig.registered("alice"), await rig.client("carol")
     with pytest.raises(errors.AccessRefused, match="declare"):
         await mallory.ask(frames.Declare, queue={"name": CHUNKS})

@@ -31,7 +31,7 @@ from support.server_rig import Client, Rig, batch
 pytestmark = pytest.mark.extended
 
 
-async def test_from_a_publish_to_its_ack(rig: Rig) -> None:
+async def test_a_published_batch_is_delivered_and_removed_by_its_ack(rig: Rig) -> None:
     alice, bob = await rig.client("alice"), await rig.registered("bob")
     sealed = batch(to="bob", count=3)
     assert await alice.send(sealed) == ""
@@ -52,7 +52,7 @@ def waiting(rig: Rig, queue: str) -> tuple[int, int]:
     return info.messages_ready, info.messages_unacked
 
 
-async def test_to_every_receivers_inbox(rig: Rig) -> None:
+async def test_a_batch_goes_to_every_receivers_inbox(rig: Rig) -> None:
     alice, bob, carol = (
         await rig.client("alice"),
         await rig.registered("bob"),
@@ -164,14 +164,14 @@ async def test_bad_publishes_are_returned(rig: Rig) -> None:
         assert await alice.send(batch(to="bob"), restart=True) == "", case
 
 
-async def test_a_full_queue(rig: Rig) -> None:
+async def test_a_full_queue_refuses_a_publish(rig: Rig) -> None:
     alice = await rig.client("alice")
     await alice.ask(Declare, queue={"name": "small", "max_messages": 2})
     assert await alice.send(batch(to="small", count=2)) == ""
     assert await alice.send(batch(to="small")) == "queue-full"
 
 
-async def test_a_client_that_ignores_its_window(start) -> None:
+async def test_a_client_that_ignores_its_window_is_disconnected(start) -> None:
     rig = await start(limits={"max_publish_window": 4})
     alice, _ = await rig.client("alice"), await rig.registered("bob")
     assert alice.link.hello.max_publish_window == 4
@@ -204,7 +204,7 @@ async def test_credit_counts_messages_and_lets_out_whole_batches(rig: Rig) -> No
     await bob.until(lambda: len(bob.deliveries) == 3)
 
 
-async def test_acks_of_some_of_a_batch(rig: Rig) -> None:
+async def test_only_the_unacked_messages_of_a_batch_are_redelivered(rig: Rig) -> None:
     _, bob = await published(rig, 1, count=10)
     await bob.ask(Consume, queue="bob", credit=1)
     await bob.until(lambda: bob.deliveries)
@@ -232,7 +232,7 @@ async def test_an_ack_may_be_repeated(rig: Rig) -> None:
     await bob.acked(bob.ack(tag))
 
 
-async def test_an_ack_of_what_was_never_delivered(rig: Rig) -> None:
+async def test_an_ack_of_an_unknown_tag_ends_the_connection(rig: Rig) -> None:
     bob = await rig.registered("bob")
     bob.ack(12345)
     error = await bob.ended()
@@ -266,7 +266,7 @@ async def test_a_nack_requeues_or_dead_letters(rig: Rig) -> None:
     assert (dead.queue, dead.reason, dead.detail) == ("bob", "bad-signature", "no")
 
 
-async def test_a_nack_of_what_another_holds(rig: Rig) -> None:
+async def test_a_nack_of_another_clients_delivery_is_refused(rig: Rig) -> None:
     alice, bob = await published(rig)
     await bob.ask(Consume, queue="bob", credit=1)
     await bob.until(lambda: bob.deliveries)
@@ -314,7 +314,7 @@ async def test_only_a_poison_message_becomes_a_dead_letter(rig: Rig, end: str) -
         assert waiting(rig, "jobs") == (1, 0)
 
 
-async def test_the_same_name_supersedes(rig: Rig) -> None:
+async def test_a_consumer_supersedes_an_older_one_of_the_same_name(rig: Rig) -> None:
     _, bob = await published(rig)
     first = await bob.ask(Consume, queue="bob", credit=1, name="worker")
     await bob.until(lambda: bob.deliveries)
@@ -355,7 +355,7 @@ async def test_a_queue_that_is_deleted_ends_its_consumers(rig: Rig) -> None:
     assert "'jobs'" in cancelled.message
 
 
-async def test_fetching(rig: Rig) -> None:
+async def test_fetch_returns_whole_batches_until_it_has_enough_messages(rig: Rig) -> None:
     _, bob = await published(rig, 3, count=4)
     assert await bob.ask(Fetch, queue="bob", messages=5) == 8
     assert [delivery.consumer for delivery in bob.deliveries] == [0, 0]
@@ -369,7 +369,7 @@ async def test_fetching(rig: Rig) -> None:
 
 
 @pytest.mark.parametrize("credit", [-1, limits.MAX_CREDIT + 1])
-async def test_a_credit_that_makes_no_sense(rig: Rig, credit: int) -> None:
+async def test_an_invalid_credit_is_refused(rig: Rig, credit: int) -> None:
     bob = await rig.registered("bob")
     with pytest.raises(BadRequest, match=str(credit)):
         await bob.ask(Consume, queue="bob", credit=credit)

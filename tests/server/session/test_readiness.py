@@ -49,7 +49,7 @@ async def test_readiness_follows_the_clock(start: Callable) -> None:
         assert wanted in await readiness(rig)
 
 
-async def test_it_is_not_ready_while_clients_have_all_connections(start: Callable) -> None:
+async def test_the_broker_is_not_ready_while_clients_have_all_connections(start: Callable) -> None:
     rig: Rig = await start(http=ANYWHERE, server={"max_connections": 1})
     alice = await rig.client("alice")
     assert "server.max_connections" in await readiness(rig)
@@ -61,7 +61,7 @@ async def test_it_is_not_ready_while_clients_have_all_connections(start: Callabl
     silent.close()
 
 
-async def test_it_is_not_ready_while_it_has_no_descriptors(
+async def test_the_broker_is_not_ready_while_it_has_no_descriptors(
     start: Callable, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("ciphermq.transport.listener._ACCEPT_PAUSE", 600)
@@ -117,7 +117,7 @@ def connects(state: TlsState, own: Certificates, crl: Path | None = None) -> boo
     ],
     ids=["sound", "expired", "not yet valid", "CRL expired", "CRL not yet valid"],
 )
-def test_it_agrees_with_openssl(
+def test_readiness_agrees_with_whether_openssl_accepts_a_client(
     certificates: Certificates, spoil: Callable[[Certificates], None], wanted: str | None
 ) -> None:
     spoil(certificates)
@@ -135,7 +135,7 @@ def test_a_revoked_broker_is_not_ready(certificates: Certificates) -> None:
     assert "revoked" in why_tls_refuses_all(state, now_ms())
 
 
-def test_a_fault_of_one_of_two_cas_leaves_it_ready(
+def test_a_fault_of_one_of_two_cas_leaves_the_broker_ready(
     certificates: Certificates, tmp_path: Path
 ) -> None:
     expired = make_deployment(tmp_path, at_ms=now_ms() - 4000 * DAY_MS).ca_dir

@@ -40,7 +40,7 @@ async def names(client, what: str, **members) -> list[str]:
     return [row["name"] for row in await client.ask(List, what=what, **members)]
 
 
-async def test_a_queue_is_its_makers(rig: Rig) -> None:
+async def test_a_queue_belongs_to_the_client_that_declared_it(rig: Rig) -> None:
     alice, bob, admin = [await rig.client(name) for name in ("alice", "bob", "admin")]
     await alice.ask(Declare, queue={"name": "jobs", "ttl_ms": 60_000})
     await alice.ask(Declare, queue={"name": "jobs", "ttl_ms": 60_000})
@@ -113,7 +113,7 @@ async def test_bindings_need_both_sides(rig: Rig) -> None:
     assert await alice.ask(List, what="bindings") == []
 
 
-async def test_publishing_to_another_ones_exchange(rig: Rig) -> None:
+async def test_publishing_to_another_clients_exchange_is_refused(rig: Rig) -> None:
     alice, bob, admin = [await rig.client(name) for name in ("alice", "bob", "admin")]
     await alice.ask(Declare, exchange={"name": "news", "type": "fanout"})
     await alice.ask(Declare, queue={"name": "hers"})
@@ -125,7 +125,7 @@ async def test_publishing_to_another_ones_exchange(rig: Rig) -> None:
 # --- reading ----------------------------------------------------------------------------------
 
 
-async def test_lists_show_ones_own(rig: Rig) -> None:
+async def test_a_client_lists_only_its_own_objects(rig: Rig) -> None:
     alice, bob, admin = [await rig.client(name) for name in ("alice", "bob", "admin")]
     await alice.ask(Declare, queue={"name": "a2"})
     await alice.ask(Declare, queue={"name": "a1"})
@@ -150,7 +150,7 @@ async def test_lists_show_ones_own(rig: Rig) -> None:
         await alice.ask(List, what="secrets")
 
 
-async def test_the_status_is_the_administrators(rig: Rig) -> None:
+async def test_only_the_administrator_gets_the_status(rig: Rig) -> None:
     alice, admin = await rig.client("alice"), await rig.client("admin")
     with pytest.raises(AccessRefused, match="administrator"):
         await alice.ask(Status)
@@ -179,7 +179,7 @@ async def test_without_its_catalog_a_broker_is_unavailable(
     assert await client.ask(Ping) is None
 
 
-async def test_traces_are_the_senders(rig: Rig) -> None:
+async def test_a_batchs_trace_is_shown_to_its_sender_and_not_its_receiver(rig: Rig) -> None:
     alice, bob, admin = (
         await rig.client("alice"),
         await rig.registered("bob"),
@@ -201,7 +201,7 @@ async def test_traces_are_the_senders(rig: Rig) -> None:
         await alice.ask(Trace, batch_id=b"what")
 
 
-async def test_peeking(rig: Rig) -> None:
+async def test_peek_shows_metadata_to_the_queues_owner(rig: Rig) -> None:
     alice, bob = await rig.client("alice"), await rig.registered("bob")
     sealed = batch(to="bob", count=2)
     assert await alice.send(sealed) == ""
@@ -272,7 +272,7 @@ async def test_nobody_registers_for_another(rig: Rig) -> None:
         await alice.ask(KeyGet, client="bob")
 
 
-async def test_a_record_that_nobody_would_accept(rig: Rig) -> None:
+async def test_an_invalid_key_record_is_refused(rig: Rig) -> None:
     bob = await rig.client("bob")
     forged = bytearray(record(rig, "bob"))
     forged[-1] ^= 1
@@ -283,7 +283,7 @@ async def test_a_record_that_nobody_would_accept(rig: Rig) -> None:
     assert await bob.ask(List, what="queues") == []
 
 
-async def test_a_queue_in_the_inboxs_place(rig: Rig) -> None:
+async def test_a_foreign_queue_with_the_inboxs_name_prevents_registration(rig: Rig) -> None:
     alice, bob = await rig.client("alice"), await rig.client("bob")
     await alice.ask(Declare, queue={"name": "bob"})
     with pytest.raises(PreconditionFailed, match=r"'bob'.*'alice'"):
@@ -318,14 +318,14 @@ async def test_an_inbox_is_its_clients_alone(rig: Rig) -> None:
             await client.ask(Consume, queue="bob", credit=1)
 
 
-async def test_the_crl(rig: Rig) -> None:
+async def test_the_broker_serves_the_crl_that_its_hello_announces(rig: Rig) -> None:
     alice = await rig.client("alice")
     der = await alice.ask(CrlGet)
     crl = RevocationList(der, [rig.deployment.authority.certificate])
     assert crl.number == alice.link.hello.crl_number == 1
 
 
-async def test_what_is_stored_survives(rig: Rig) -> None:
+async def test_keys_and_messages_survive_a_restart(rig: Rig) -> None:
     bob, alice = await rig.registered("bob"), await rig.client("alice")
     assert await alice.send(batch(to="bob")) == ""
     first = await alice.ask(KeyGet, client="bob")

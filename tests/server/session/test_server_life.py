@@ -40,7 +40,7 @@ from support.deployment import Deployment
 from support.server_rig import Rig, batch, now_ms
 
 
-async def test_the_port_is_taken(rig: Rig, tmp_path) -> None:
+async def test_a_port_in_use_stops_the_start(rig: Rig, tmp_path) -> None:
     storage = rig.broker.settings.storage.model_copy(update={"directory": tmp_path / "other"})
     other = Broker(rig.deployment)
     other.settings = rig.broker.settings.model_copy(update={"storage": storage})
@@ -53,7 +53,7 @@ async def test_the_port_is_taken(rig: Rig, tmp_path) -> None:
     await free.stop()
 
 
-async def test_two_brokers_on_one_directory(rig: Rig) -> None:
+async def test_a_second_broker_on_one_directory_is_refused(rig: Rig) -> None:
     other = Broker(rig.deployment)
     other.settings = other.settings.model_copy(update={"storage": rig.broker.settings.storage})
     with pytest.raises(JournalInUse):
@@ -190,7 +190,7 @@ async def test_a_batch_whose_sync_failed_is_not_returned(running: Running) -> No
 
 
 @pytest.mark.extended
-async def test_a_full_disk(running: Running) -> None:
+async def test_a_full_disk_refuses_publishes_and_still_delivers(running: Running) -> None:
     alice, bob = await running.rig.client("alice"), await running.rig.registered("bob")
     running.disk.full = True
     assert await alice.send(batch(to="bob", size=5000)) == "no-space"
@@ -216,7 +216,7 @@ async def test_a_wrong_clock_is_logged(rig: Rig, caplog: pytest.LogCaptureFixtur
     assert any("clock" in line and "client=alice" in line for line in lines)
 
 
-async def test_another_version(rig: Rig) -> None:
+async def test_another_protocol_version_is_refused_by_its_number(rig: Rig) -> None:
     with pytest.raises(Exception, match="version 3") as caught:
         await rig.client("alice", hello=Hello(version=3))
     assert getattr(caught.value, "code", "") != RemoteProtocolError.code

@@ -150,7 +150,7 @@ async def test_a_clock_that_is_wrong_at_the_start_refuses_no_batch_for_good(rig:
 
 
 @pytest.mark.parametrize("peer", ["127.0.0.2:5", "[::1]:5", "[::ffff:127.0.0.1]:5", "zmq:00a1"])
-def test_these_peers_may_share_the_brokers_clock(peer: str) -> None:
+def test_a_local_peer_does_not_count_as_another_machine(peer: str) -> None:
     assert not is_on_another_machine(peer)
 
 

@@ -141,7 +141,7 @@ async def test_a_revoked_clients_last_frames_are_ignored(
     assert rig.broker.queue("bob") == (1, 0)
 
 
-async def test_a_handshake_that_began_before_the_revocation(
+async def test_a_handshake_that_began_before_the_revocation_is_refused(
     start: Start, deployment: Deployment, caplog: pytest.LogCaptureFixture
 ) -> None:
     """TLS finds nothing wrong with it: its context is the former one."""
@@ -216,7 +216,7 @@ async def test_a_renewed_certificate_is_presented_to_the_next_client(
     assert await alice.ask(Ping) is None
 
 
-async def test_a_certificate_and_its_new_key_in_two_steps(
+async def test_a_new_certificate_is_used_once_its_key_is_written_too(
     start: Start, deployment: Deployment
 ) -> None:
     rig = await start(tls=SOON)
@@ -232,7 +232,9 @@ async def test_a_certificate_and_its_new_key_in_two_steps(
     assert await served(rig) == made.serial_number
 
 
-async def test_only_when_it_is_asked_to(start: Start, deployment: Deployment) -> None:
+async def test_with_reload_seconds_zero_files_are_reloaded_only_on_request(
+    start: Start, deployment: Deployment
+) -> None:
     rig = await start(tls={"reload_seconds": 0.0})
     first = await served(rig)
     second = renew_server(deployment)
@@ -432,7 +434,7 @@ async def test_files_that_were_caught_half_written_are_complained_about_once(
     assert reloads(rig, failed=True) == 1
 
 
-async def test_a_replaced_file_that_looks_as_old_and_as_long(
+async def test_a_replaced_file_with_the_same_time_and_size_is_reloaded(
     start: Start, deployment: Deployment
 ) -> None:
     """Archives without timestamps produce such files."""

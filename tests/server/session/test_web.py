@@ -145,7 +145,7 @@ async def test_messages_move_between_two_slices_of_a_scrape(
 # --- health ---------------------------------------------------------------------------------------
 
 
-async def test_it_is_ready_between_start_and_drain(start: Callable) -> None:
+async def test_the_broker_is_ready_between_start_and_drain(start: Callable) -> None:
     rig: Rig = await start(http=ANYWHERE, server={"drain_seconds": 60.0})
     alice, bob = await rig.client("alice"), await rig.registered("bob")
     assert await alice.send(batch(to="bob")) == ""
@@ -167,7 +167,7 @@ async def test_it_is_ready_between_start_and_drain(start: Callable) -> None:
             await client.get("/health/live")
 
 
-async def test_it_is_not_ready_while_it_starts(start: Callable, deployment) -> None:
+async def test_the_broker_is_not_ready_while_it_starts(start: Callable, deployment) -> None:
     rig: Rig = await start(http=ANYWHERE)
     await rig.broker.stop()
     broker = rig.broker
@@ -236,7 +236,7 @@ async def test_other_sites_pages_read_nothing(start: Callable) -> None:
         assert scraper.status_code == 200
 
 
-async def test_what_is_no_http_ends_there(start: Callable) -> None:
+async def test_a_malformed_request_is_refused_and_the_server_goes_on(start: Callable) -> None:
     rig: Rig = await start(http=ANYWHERE)
     port = rig.broker.server.web.where[1]
     for sent, wanted in (

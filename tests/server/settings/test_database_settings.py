@@ -25,7 +25,7 @@ from ciphermq.server.settings import DatabaseSection
         (["/run/postgresql"], ["/run/postgresql:6000"]),
     ],
 )
-def test_hosts_as_people_type_them(host: object, hosts: list[str]) -> None:
+def test_hosts_are_parsed_as_people_type_them(host: object, hosts: list[str]) -> None:
     section = DatabaseSection.model_validate({"host": host, "port": 6000})
     assert list(map(str, section.hosts)) == hosts
 
@@ -59,7 +59,7 @@ def test_a_database_is_local_only_if_all_its_hosts_are() -> None:
         ("tls = 'prefer'\nca_cert_path = 'ca.crt'", False),
     ],
 )
-def test_when_the_certificate_is_verified(text: str, verified: bool) -> None:
+def test_the_settings_decide_whether_the_certificate_is_verified(text: str, verified: bool) -> None:
     database = DatabaseSection.model_validate(tomllib.loads(text))
     assert database.verified == verified
 
@@ -76,6 +76,6 @@ def test_when_the_certificate_is_verified(text: str, verified: bool) -> None:
         ("db.example", False),
     ],
 )
-def test_which_hosts_are_local(host: str, local: bool) -> None:
+def test_local_hosts_are_told_apart_from_remote_ones(host: str, local: bool) -> None:
     database = DatabaseSection(host=host)
     assert database.local == local

@@ -69,7 +69,7 @@ def test_the_written_file_has_the_address_asked_for(config: Path) -> None:
         ("[::1]", Address("::1", 7443)),
     ],
 )
-def test_addresses(config: Path, text: str, address: Address) -> None:
+def test_addresses_are_parsed_into_host_and_port(config: Path, text: str, address: Address) -> None:
     config.write_text(f'[server]\naddress = "{text}"')
     found = load_server_settings(config).server.address
     assert found == address
@@ -128,13 +128,15 @@ def test_paths_in_the_file_are_relative_to_it(
     assert settings.tls.cert_path == Path("/abs/x.crt")
 
 
-def test_a_relative_path_to_the_file_itself(config: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_relative_config_path_gives_absolute_directories(
+    config: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     config.write_text("")
     monkeypatch.chdir(config.parent)
     assert load_server_settings(Path("config.toml")).storage.directory == config.parent / "data"
 
 
-def test_no_log_files(config: Path) -> None:
+def test_an_empty_log_directory_switches_log_files_off(config: Path) -> None:
     config.write_text('[logging]\ndirectory = ""\n')
     assert load_server_settings(config).logging.directory is None
 
@@ -232,7 +234,9 @@ def test_a_missing_file_says_how_to_make_one(config: Path) -> None:
         load_server_settings(config)
 
 
-def test_paths_as_people_write_them(config: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_variables_and_a_tilde_in_paths_are_expanded(
+    config: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setenv("CREDENTIALS_DIRECTORY", "/run/credentials/ciphermq")
     monkeypatch.setenv("HOME", "/home-of-mine")
     monkeypatch.setenv("CIPHERMQ_TLS__CA_CERT_PATH", "$CREDENTIALS_DIRECTORY/ca.crt")
@@ -247,7 +251,7 @@ def test_paths_as_people_write_them(config: Path, monkeypatch: pytest.MonkeyPatc
     assert tls.crl_path == config.parent / "$NOBODY_SET_THIS" / "crl.pem"
 
 
-def test_what_is_really_called_so_is_meant_itself(
+def test_an_existing_path_with_a_dollar_sign_is_not_expanded(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Where `$` was not replaced, a broker has made such a directory for its messages."""
@@ -265,13 +269,13 @@ def test_what_is_really_called_so_is_meant_itself(
     assert settings.tls.key_path == home / "elsewhere" / "new.key"
 
 
-def test_a_file_that_is_no_text(config: Path) -> None:
+def test_a_file_that_is_not_text_is_refused(config: Path) -> None:
     config.write_bytes(b"\xff\xfe\x00")
     with pytest.raises(ConfigError, match="UTF-8"):
         load_server_settings(config)
 
 
-def test_a_directory_in_its_place(tmp_path: Path) -> None:
+def test_a_directory_in_place_of_the_file_is_refused(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match=tmp_path.name):
         load_server_settings(tmp_path)
 
@@ -322,7 +326,7 @@ def test_rules_are_read_and_written_as_they_were(config: Path) -> None:
         ('actions = ["purge"]\nobjects = ["exchange:e"]', "purge…'exchange:e'"),
     ],
 )
-def test_a_rule_that_can_not_apply_is_an_error(config: Path, entry: str, message: str) -> None:
+def test_a_rule_that_cannot_apply_is_an_error(config: Path, entry: str, message: str) -> None:
     text = rules("clients = ['a']", entry)
     if entry.startswith('actions = ["purge"]'):
         text = text[: text.rindex("objects")]
@@ -362,12 +366,12 @@ objects = ["queue:jobs"]
         ('[access.groups]\n"my men" = ["bob"]\n', "'my men'"),
     ],
 )
-def test_mistakes_that_people_make_with_rules(config: Path, text: str, message: str) -> None:
+def test_common_mistakes_in_rules_are_named(config: Path, text: str, message: str) -> None:
     assert_names(fault(config, text), message)
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
-def test_rules_saved_by_an_editor_of_windows(config: Path, encoding: str) -> None:
+def test_rules_saved_by_a_windows_editor_are_read(config: Path, encoding: str) -> None:
     config.write_bytes(_RULE.replace("\n", "\r\n").encode(encoding))
     (rule,) = load_server_settings(config).access.rules
     assert (rule.clients, rule.objects) == (("bob",), ("queue:jobs",))
@@ -376,7 +380,7 @@ def test_rules_saved_by_an_editor_of_windows(config: Path, encoding: str) -> Non
         load_server_settings(config)
 
 
-def test_rules_beside_everything_for_everybody(config: Path) -> None:
+def test_rules_together_with_allow_all_are_refused(config: Path) -> None:
     text = rules("clients = ['a']").replace("[access.groups]", "[access]\nallow_all = true\n", 1)
     assert "allow_all = false" in fault(config, text.replace("workers", "#"))
 
