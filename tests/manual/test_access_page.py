@@ -17,7 +17,7 @@ pytestmark = pytest.mark.extended
 PAGE = "security/access"
 
 
-def test_the_rules_come_to_what_the_page_says(
+def test_the_pages_rules_give_the_answers_that_it_prints(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     deployment = make_deployment(tmp_path)

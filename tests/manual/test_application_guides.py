@@ -80,7 +80,7 @@ def dead_letters(admin: ciphermq.sync.Client) -> list[str]:
 # --- send and receive -----------------------------------------------------------------------------
 
 
-def test_send_and_receive(terminals: Terminals) -> None:
+def test_the_guides_sender_reaches_its_receiver(terminals: Terminals) -> None:
     (receive,) = programs(BASICS, heading="Receive")
     (send,) = programs(BASICS, heading="Send")
     receiver = terminals.start(receive)
@@ -89,13 +89,15 @@ def test_send_and_receive(terminals: Terminals) -> None:
     assert receiver.shows("chair 99").output.splitlines() == [f"shop ordered {i}" for i in items]
 
 
-def test_without_async(terminals: Terminals) -> None:
+def test_the_guides_blocking_sender_reaches_its_receiver(terminals: Terminals) -> None:
     work, send = programs(BASICS, heading="Without async")
     terminals.run(send)
     assert terminals.start(work).shows("desk").stop() == "shop ordered a desk\n"
 
 
-def test_command_line(terminals: Terminals, admin: Any, sender: Any, tmp_path: Path) -> None:
+def test_the_guides_shell_commands_send_and_receive(
+    terminals: Terminals, admin: Any, sender: Any, tmp_path: Path
+) -> None:
     receive, send = commands("client/shell", "Send and receive in a shell script")
     (execute,) = commands("client/shell", "Run a command for each message")
     terminals.save("orders.txt", "tea\nmilk\n")
@@ -109,7 +111,9 @@ def test_command_line(terminals: Terminals, admin: Any, sender: Any, tmp_path: P
     terminals.start(execute).shows("SUGAR")
 
 
-def test_accept_senders(terminals: Terminals, broker: TemporaryBroker, admin: Any) -> None:
+def test_the_guides_receiver_accepts_only_its_listed_senders(
+    terminals: Terminals, broker: TemporaryBroker, admin: Any
+) -> None:
     for name in ("intern", "web-1"):
         broker.connect_sync(name).sender("billing").send("tea")
     (program,) = programs(BASICS, heading="Accept only certain senders")
@@ -118,7 +122,9 @@ def test_accept_senders(terminals: Terminals, broker: TemporaryBroker, admin: An
     assert receiver.output == "accepted from web-1\n"
 
 
-def test_retries(terminals: Terminals, admin: Any, sender: Any) -> None:
+def test_the_guides_failed_messages_are_dead_lettered_and_redriven(
+    terminals: Terminals, admin: Any, sender: Any
+) -> None:
     show, redrive, update = commands("services/failures")
     terminals.run(update.replace("5", "1"))
     terminals.save("payments.py", PAYMENTS)
@@ -132,7 +138,9 @@ def test_retries(terminals: Terminals, admin: Any, sender: Any) -> None:
     billing.shows("charged bug").shows("charged unknown")
 
 
-def test_groups(terminals: Terminals, broker: TemporaryBroker, admin: Any) -> None:
+def test_the_guides_group_members_receive_the_groups_messages(
+    terminals: Terminals, broker: TemporaryBroker, admin: Any
+) -> None:
     work, send = programs("client/groups")
     for name in ("alice", "bob", "carol", "dave"):
         broker.identity(name)
@@ -150,7 +158,7 @@ def test_groups(terminals: Terminals, broker: TemporaryBroker, admin: Any) -> No
     assert "  carol, dave, shop\n" in terminals.run(show)
 
 
-def test_publish_subscribe(tmp_path: Path) -> None:
+def test_the_guides_subscriber_gets_the_published_events(tmp_path: Path) -> None:
     dev, publish = commands("services/topics")
     with Terminals(tmp_path, {}) as terminals:
         for name, program in zip(("shop", "billing"), programs("services/topics"), strict=True):
@@ -163,7 +171,9 @@ def test_publish_subscribe(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("settings", [tomllib.loads(*programs(PATTERNS, "toml"))])
-def test_exchanges(terminals: Terminals, broker: TemporaryBroker, admin: Any) -> None:
+def test_the_guides_exchange_reaches_each_subscriber(
+    terminals: Terminals, broker: TemporaryBroker, admin: Any
+) -> None:
     (subscribe,) = programs(PATTERNS, heading="Subscribe")
     (publish,) = programs(PATTERNS, heading="Publish")
     declare, unsubscribe = commands(PATTERNS, "Broadcast through an exchange", subsections=True)
@@ -187,27 +197,31 @@ def test_exchanges(terminals: Terminals, broker: TemporaryBroker, admin: Any) ->
 @pytest.mark.parametrize(
     ("steps", "printed"), [(programs, "billing HELLO\n"), (commands, "HELLO\n")]
 )
-def test_request_reply(terminals: Terminals, admin: Any, steps: Any, printed: str) -> None:
+def test_the_guides_request_gets_its_reply(
+    terminals: Terminals, admin: Any, steps: Any, printed: str
+) -> None:
     respond, request = steps(PATTERNS, heading="Requests and replies")
     terminals.start(respond).until(lambda: list(admin.rows("consumers")))
     assert terminals.run(request) == printed
 
 
 @pytest.mark.parametrize("steps", [programs, commands])
-def test_large_files(terminals: Terminals, steps: Any, tmp_path: Path) -> None:
+def test_the_guides_large_file_arrives_unchanged(
+    terminals: Terminals, steps: Any, tmp_path: Path
+) -> None:
     (tmp_path / "scan.tiff").write_bytes(scan := os.urandom(3_000_000))
     for step in steps(PATTERNS, heading="Large payloads"):
         terminals.run(step)
     assert (tmp_path / "received.tiff").read_bytes() == scan
 
 
-def test_delay(terminals: Terminals, admin: Any) -> None:
+def test_the_guides_delayed_messages_wait_at_the_broker(terminals: Terminals, admin: Any) -> None:
     for step in programs(PATTERNS, heading="Delays") + commands(PATTERNS, "Delays"):
         terminals.run(step)
     assert admin.queue_info("billing")["messages_delayed"] == 4
 
 
-def test_tracing(terminals: Terminals, sender: Any) -> None:
+def test_the_guides_receiver_continues_the_senders_trace(terminals: Terminals, sender: Any) -> None:
     trace_id = "5e" * 16
     sender.send("tea", headers={"traceparent": f"00-{trace_id}-{'7a' * 8}-01"})
     receiver = terminals.start(
@@ -220,7 +234,7 @@ def test_tracing(terminals: Terminals, sender: Any) -> None:
 # --- lose no message ------------------------------------------------------------------------------
 
 
-def test_outbox_and_inbox(terminals: Terminals) -> None:
+def test_the_guides_outbox_and_inbox_give_each_order_one_invoice(terminals: Terminals) -> None:
     terminals.start(*programs(OUTBOX_INBOX, heading="Receive with an Inbox"))
     terminals.run(*programs(OUTBOX_INBOX, heading="Send with an Outbox"))
     assert terminals.rows("billing.db", "invoices") == [("milk",)]
@@ -236,7 +250,7 @@ def closed_except_for_orders_and_receipts() -> dict[str, Any]:
 
 
 @pytest.mark.parametrize("settings", [closed_except_for_orders_and_receipts()])
-def test_receipts(terminals: Terminals) -> None:
+def test_the_guides_sender_gets_a_signed_receipt(terminals: Terminals) -> None:
     terminals.start(*programs(OUTBOX_INBOX, heading="Receive with an Inbox"))
     (proof,) = programs(OUTBOX_INBOX, heading="Prove that a message was delivered")
     printed = terminals.run(proof + "print(outbox.state(message_id).status)")
@@ -247,7 +261,9 @@ def test_receipts(terminals: Terminals) -> None:
     terminals.run(f"import ciphermq\n{defaults}assert policy == ciphermq.Receipts()")
 
 
-def test_relay(terminals: Terminals, broker: TemporaryBroker, admin: Any, tmp_path: Path) -> None:
+def test_the_guides_relay_sends_the_outboxs_message(
+    terminals: Terminals, broker: TemporaryBroker, admin: Any, tmp_path: Path
+) -> None:
     with ciphermq.Outbox(tmp_path / "shop.db", identity=broker.identity("shop")) as outbox:
         outbox.add("tea", to="billing")
     (relay,) = commands(OUTBOX_INBOX, "Run a relay")
@@ -256,7 +272,9 @@ def test_relay(terminals: Terminals, broker: TemporaryBroker, admin: Any, tmp_pa
         terminals.run(command)
 
 
-def test_gaps(terminals: Terminals, admin: Any, sender: Any) -> None:
+def test_the_guides_receiver_reports_a_purged_message_as_a_gap(
+    terminals: Terminals, admin: Any, sender: Any
+) -> None:
     sender.send("first")
     receiver = terminals.start(*programs("client/gaps"))
     receiver.until(lambda: length(admin, "billing") == 0)
@@ -268,7 +286,9 @@ def test_gaps(terminals: Terminals, admin: Any, sender: Any) -> None:
     receiver.shows("third").shows("lost from shop to billing: 1")
 
 
-def test_postgresql_with_migrations(terminals: Terminals, database: Database) -> None:
+def test_the_guides_programs_work_on_migrated_postgresql_tables(
+    terminals: Terminals, database: Database
+) -> None:
     database.execute("CREATE TABLE orders (item text); CREATE TABLE invoices (item text)")
     for command in commands("services/postgresql", "Create the tables in your own migrations"):
         database.execute(terminals.run(command.partition(" > ")[0]))

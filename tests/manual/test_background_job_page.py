@@ -131,7 +131,7 @@ def sqlite_rows(terminals: Terminals) -> Callable[[str], list[Any]]:
 
 
 @pytest.mark.parametrize("vendor", ["sqlite", "postgresql"])
-def test_the_jobs_with_sqlalchemy_and_fastapi(
+def test_the_pages_jobs_run_with_sqlalchemy_and_fastapi(
     vendor: str, terminals: Terminals, request: pytest.FixtureRequest
 ) -> None:
     url, rows = "sqlite:///shop.db", sqlite_rows(terminals)
@@ -149,7 +149,7 @@ def test_the_jobs_with_sqlalchemy_and_fastapi(
     check_jobs(terminals, worker, place_order, rows)
 
 
-def test_the_jobs_with_django_on_sqlite(terminals: Terminals) -> None:
+def test_the_pages_jobs_run_with_django_on_sqlite(terminals: Terminals) -> None:
     terminals.save("settings.py", DJANGO_SETTINGS)
     terminals.save("shop/models.py", DJANGO_MODELS)
     terminals.save("shop/jobs.py", DJANGO_JOBS)

@@ -47,7 +47,7 @@ def test_links_lead_somewhere(page: Path) -> None:
 
 
 @pytest.mark.parametrize("page", PAGES, ids=name_of)
-def test_python_is_python(page: Path) -> None:
+def test_every_python_block_compiles(page: Path) -> None:
     for language, block in FENCE.findall(page.read_text()):
         if language == "python":
             compile(block, name_of(page), "exec", flags=ast.PyCF_ALLOW_TOP_LEVEL_AWAIT)

@@ -38,7 +38,7 @@ def table(page: str, head: str) -> list[list[str]]:
 # --- the envelope -------------------------------------------------------------------------------
 
 
-def test_the_limits() -> None:
+def test_the_pages_limits_match_the_code() -> None:
     assert [int(most.replace(",", "")) for _, most in table(ENVELOPE, "limit")] == [
         limits.MAX_BATCH_MESSAGES,
         limits.MAX_RECEIVERS,
@@ -52,7 +52,7 @@ def test_the_limits() -> None:
     ]
 
 
-def test_the_size_of_a_header() -> None:
+def test_the_pages_formula_gives_the_size_of_a_header() -> None:
     fixed, each = map(int, re.search(r"P has (\d+) bytes, (\d+) more", ENVELOPE).groups())
     receivers = tuple(ReceiverRef(name, bytes(16), Suite.P256) for name in "bc")
     batch_id = bytes.fromhex("00000000000070008000000000000000")
@@ -62,7 +62,7 @@ def test_the_size_of_a_header() -> None:
     assert len(header) == fixed + 2 * each + len("abcxk")
 
 
-def test_every_header_of_our_own() -> None:
+def test_the_page_lists_every_header_that_the_code_defines() -> None:
     in_code = {
         name
         for folder in ("protocol", "crypto", "client")
@@ -96,7 +96,9 @@ def test_every_code_of_the_vectors_has_its_step(name: str, section: str) -> None
         ("## trust.json", "member of a client", KnownClient),
     ],
 )
-def test_the_members_of_json_files(section: str, head: str, kind: type[msgspec.Struct]) -> None:
+def test_the_page_lists_each_json_member_with_its_default(
+    section: str, head: str, kind: type[msgspec.Struct]
+) -> None:
     def default(field: msgspec.structs.FieldInfo) -> str:
         if field.required:
             return ""

@@ -27,7 +27,7 @@ def on_a_free_port(init: str) -> str:
     return init.replace("ciphermq init", f"ciphermq init --port {free_port()}")
 
 
-def test_the_readme(terminals: Terminals) -> None:
+def test_the_readmes_commands_bill_an_order(terminals: Terminals) -> None:
     *_, start, send = commands(ROOT / "README.md")
     terminals.save("billing.py", *programs(ROOT / "README.md"))
     dev = terminals.start(f"{start} --port {free_port()}").shows(SERVICE_READY)
@@ -37,7 +37,7 @@ def test_the_readme(terminals: Terminals) -> None:
 
 
 @pytest.mark.slow
-def test_the_tutorial(terminals: Terminals) -> None:
+def test_the_tutorial_bills_both_orders(terminals: Terminals) -> None:
     both, chairs, only_shop, *later = commands("start/tutorial")
     desk, peek, grep, delete, start_empty, both_again = later
     for name, program in zip(("billing.py", "shop.py"), programs("start/tutorial"), strict=True):
@@ -64,7 +64,9 @@ def test_the_tutorial(terminals: Terminals) -> None:
 
 
 @pytest.mark.extended
-def test_a_client_on_another_machine(terminals: Terminals, tmp_path: Path) -> None:
+def test_a_client_on_another_machine_can_be_added_as_documented(
+    terminals: Terminals, tmp_path: Path
+) -> None:
     request, sign, install, connect, add, export, install_copy = commands(
         "security/identities", "Add a client on another machine", subsections=True
     )

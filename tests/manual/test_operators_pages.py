@@ -138,7 +138,9 @@ def test_the_causes_of_a_stuck_queue_are_in_the_brokers_words() -> None:
     assert [cause for cause in causes if f'"{cause}' not in source] == []
 
 
-def test_dead_letters(deployment: Deployment, capsys: pytest.CaptureFixture[str]) -> None:
+def test_the_runbook_shows_and_redrives_dead_letters(
+    deployment: Deployment, capsys: pytest.CaptureFixture[str]
+) -> None:
     listing, redrive_all, show, peek, redrive, drop, purge = commands(
         "runbooks/queues", "Dead letters"
     )
@@ -157,7 +159,9 @@ def test_dead_letters(deployment: Deployment, capsys: pytest.CaptureFixture[str]
         assert receive() == "sugar"
 
 
-def test_expired_certificates(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_runbook_recovers_from_expired_certificates(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     deployment = enter(make_deployment(tmp_path, at_ms=now_ms() - 500 * DAY_MS), monkeypatch)
     deployment.add("billing", at_ms=now_ms() - 500 * DAY_MS)
     *_, renew_broker, renew_crl = commands("security/certificates", "Renew certificates by hand")

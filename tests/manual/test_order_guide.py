@@ -51,7 +51,9 @@ def sender(broker: TemporaryBroker) -> sync.Sender:
     return broker.connect_sync("shop").sender("billing")
 
 
-def test_a_key_at_the_sender(terminals: Terminals, database: Database) -> None:
+def test_the_guides_key_at_the_sender_keeps_the_order(
+    terminals: Terminals, database: Database
+) -> None:
     without_key = HANDLER.replace(', key=lambda booking: booking["account"]', "")
     assert "key=" not in without_key
     terminals.save("billing.py", BILLING + without_key)
@@ -66,7 +68,9 @@ def test_a_key_at_the_sender(terminals: Terminals, database: Database) -> None:
     assert database.rows(query) == [(500,), (-200,), (-300,), (70,)]
 
 
-def test_the_service(terminals: Terminals, sender: sync.Sender, database: Database) -> None:
+def test_the_guides_service_keeps_each_accounts_order(
+    terminals: Terminals, sender: sync.Sender, database: Database
+) -> None:
     terminals.save("billing.py", BILLING + HANDLER)
     sender.send_many([json.dumps({"account": name, "cents": cents}) for name, cents in BOOKINGS])
     service = terminals.start("ciphermq run billing", DATABASE_URL=database.url)
@@ -78,7 +82,9 @@ def test_the_service(terminals: Terminals, sender: sync.Sender, database: Databa
     service.stop()
 
 
-def test_without_service(terminals: Terminals, sender: sync.Sender) -> None:
+def test_the_guides_plain_receiver_keeps_the_order(
+    terminals: Terminals, sender: sync.Sender
+) -> None:
     for cents in range(3):
         sender.send(str(cents), headers={"account": "a"})
     (program,) = programs("client/basics", heading="Order by key")

@@ -147,7 +147,7 @@ def services(
         yield made
 
 
-def test_both_databases_are_restored(
+def test_the_runbook_recovers_after_both_databases_are_restored(
     services: Services, capsys: pytest.CaptureFixture[str]
 ) -> None:
     *_, resend, status = runbooks.commands(PAGE, without="The sender's database")

@@ -152,7 +152,7 @@ def production(
 
 
 @pytest.mark.parametrize("has_files", [True, False])
-def test_a_client_is_stolen(production: Production, has_files: bool) -> None:
+def test_the_runbook_locks_out_a_stolen_client(production: Production, has_files: bool) -> None:
     production.steal("billing")
     production.send("forged", "thief", "shop")
     shutil.copytree(production.root / "app/shop", production.root / "app/unconfirmed")
@@ -178,7 +178,7 @@ def test_a_client_is_stolen(production: Production, has_files: bool) -> None:
         assert billing.identity.current_key.key_id not in stolen.keyring
 
 
-def test_the_broker_is_stolen(production: Production) -> None:
+def test_the_runbook_revokes_a_stolen_broker_and_keeps_its_messages(production: Production) -> None:
     production.do(BACK_UP)
     production.lose_broker()
     production.follow("runbooks/stolen-keys", "A stolen broker")
@@ -285,7 +285,9 @@ def test_services_keep_their_databases_when_a_stolen_ca_is_replaced(
 
 
 @pytest.mark.parametrize("has_backup", [True, False])
-def test_the_brokers_disk_is_lost(production: Production, has_backup: bool) -> None:
+def test_the_runbook_recovers_from_the_loss_of_the_brokers_disk(
+    production: Production, has_backup: bool
+) -> None:
     production.do(BACK_UP)
     production.do("ciphermq identity add eve --passphrase-file ca.passphrase")
     eve = production.root / "app/eve"
@@ -300,7 +302,7 @@ def test_the_brokers_disk_is_lost(production: Production, has_backup: bool) -> N
     assert production.receive(len(expected)) == expected
 
 
-def test_the_ca_is_restored(production: Production) -> None:
+def test_the_runbook_restores_the_ca_and_keeps_its_revocations(production: Production) -> None:
     production.send("kept", "billing")
     shutil.rmtree("ciphermq")
     for unit in production.root.glob("units/ciphermq-renewal.*"):
@@ -313,7 +315,7 @@ def test_the_ca_is_restored(production: Production) -> None:
     assert "warning" not in production.do(TIMER)
 
 
-def test_a_service_is_retired(production: Production) -> None:
+def test_a_retired_service_is_locked_out_and_gets_no_messages(production: Production) -> None:
     with pytest.raises(AssertionError, match="queues delete"):
         production.follow("security/identities", "Retire a service")
     assert production.receive(1) == ["waiting"]
