@@ -143,7 +143,7 @@ def test_a_benchmark_that_is_ended_leaves_nothing(
 
 
 @pytest.mark.soak
-def test_end_to_end(tmp_path: Path) -> None:
+def test_the_queue_benchmark_measures_each_kind_of_inbox(tmp_path: Path) -> None:
     found = bench("queue", 100, tmp_path)
     assert found["messages_per_second"] > 0
     assert [each["inbox"] for each in found["results"]] == ["none", "ids", "payloads"]
@@ -154,7 +154,7 @@ def test_end_to_end(tmp_path: Path) -> None:
 
 
 @pytest.mark.soak
-def test_the_relay(tmp_path: Path) -> None:
+def test_the_relay_benchmark_compares_broker_and_relay(tmp_path: Path) -> None:
     found = bench("relay", 3000, tmp_path)
     (broker,), (relay,) = found["rounds"]["broker"], found["rounds"]["relay"]
     assert relay > 0
@@ -162,7 +162,7 @@ def test_the_relay(tmp_path: Path) -> None:
 
 
 @pytest.mark.soak
-def test_requests(tmp_path: Path) -> None:
+def test_the_requests_benchmark_reports_rates_and_latencies(tmp_path: Path) -> None:
     found = bench("requests", 300, tmp_path)
     assert [each["at_once"] for each in found["results"]] == [1, 200]
     for each in found["results"]:
@@ -172,7 +172,7 @@ def test_requests(tmp_path: Path) -> None:
 
 
 @pytest.mark.soak
-def test_order(tmp_path: Path) -> None:
+def test_the_order_benchmark_measures_receivers_and_services(tmp_path: Path) -> None:
     required_binaries()
     found = bench("order", 100, tmp_path)
     assert [each["receiver"] for each in found["results"]] == ["async", "blocking"]
@@ -182,7 +182,7 @@ def test_order(tmp_path: Path) -> None:
 
 
 @pytest.mark.soak
-def test_what_waits(tmp_path: Path) -> None:
+def test_the_waiting_benchmark_reports_memory_and_restart_time(tmp_path: Path) -> None:
     found = bench("waiting", 600, tmp_path)
     many, one = found["results"]
     assert (many["batches"], one["batches"]) == (3, 600)
@@ -192,7 +192,7 @@ def test_what_waits(tmp_path: Path) -> None:
 
 
 @pytest.mark.soak
-def test_a_backlog(tmp_path: Path) -> None:
+def test_the_backlog_benchmark_measures_empty_and_full_queues(tmp_path: Path) -> None:
     found = bench("backlog", 400, tmp_path)
     assert found["messages"] == 400
     assert found["anonymous_mb"]["full"] > 10
@@ -210,7 +210,9 @@ def test_a_backlog(tmp_path: Path) -> None:
     ],
 )
 @pytest.mark.soak
-def test_the_peers(names: list[str], tmp_path: Path) -> None:
+def test_the_peers_benchmark_measures_each_peer_or_says_why_not(
+    names: list[str], tmp_path: Path
+) -> None:
     work, file, picture = tmp_path / "work", tmp_path / "metrics", tmp_path / "rates.svg"
     work.mkdir()
     words = ("--peers", ",".join(names), "--sizes", "100", "--json", str(file))
@@ -244,7 +246,9 @@ def test_the_peers(names: list[str], tmp_path: Path) -> None:
     ],
 )
 @pytest.mark.soak
-def test_everyday(names: list[str], rows: list[str], tmp_path: Path) -> None:
+def test_the_everyday_benchmark_fills_each_row(
+    names: list[str], rows: list[str], tmp_path: Path
+) -> None:
     work, file = tmp_path / "work", tmp_path / "metrics"
     work.mkdir()
     words = ("--peers", ",".join(names), "--rows", ",".join(rows), "--seconds", "0.1")
@@ -264,7 +268,7 @@ def test_everyday(names: list[str], rows: list[str], tmp_path: Path) -> None:
             assert min(each["cpu_us"].values()) > 0
 
 
-def test_ciphermq_as_a_peer(tmp_path: Path) -> None:
+def test_ciphermq_as_a_peer_reports_every_metric(tmp_path: Path) -> None:
     """Runs one load. The topic `peers` starts a broker and its clients for each of seven."""
     found = sealed_pairs.measure(tmp_path / "broker", Load(100, 50))
     assert min(found[metric] for metric in METRICS) > 0
@@ -319,7 +323,7 @@ def test_wrong_options_are_refused(
 
 
 @pytest.mark.soak
-def test_one_x(tmp_path: Path) -> None:
+def test_the_1x_benchmark_measures_each_catalog(tmp_path: Path) -> None:
     required_binaries()
     found = bench("one-x", 300, tmp_path)
     ways = ["one at a time", "pipelined", "batches"]
@@ -334,7 +338,7 @@ def test_one_x(tmp_path: Path) -> None:
 
 
 @pytest.mark.soak
-def test_hsm(tmp_path: Path) -> None:
+def test_the_hsm_benchmark_counts_token_calls(tmp_path: Path) -> None:
     softhsm.require()
     found = bench("hsm", 3000, tmp_path)
     assert all(rate > 0 for rate in found["operations_per_second"].values())
@@ -358,7 +362,7 @@ def test_hsm(tmp_path: Path) -> None:
 
 
 @pytest.mark.soak
-def test_what_logs_cost(tmp_path: Path) -> None:
+def test_the_logging_benchmark_compares_logged_and_silent_runs(tmp_path: Path) -> None:
     found = bench("logging", 300, tmp_path)
     assert [each["path"] for each in found["results"]] == [
         *("cmq/2", "one-x pipelined", "one-x batches")
@@ -372,7 +376,7 @@ def test_what_logs_cost(tmp_path: Path) -> None:
 
 
 @pytest.mark.soak
-def test_cmq2_with_each_catalog(tmp_path: Path) -> None:
+def test_the_catalogs_benchmark_measures_sqlite_and_postgresql(tmp_path: Path) -> None:
     required_binaries()
     found = bench("catalogs", 3000, tmp_path)
     assert [each["catalog"] for each in found["results"]] == ["sqlite", "postgresql"]
@@ -383,7 +387,7 @@ def test_cmq2_with_each_catalog(tmp_path: Path) -> None:
 
 
 @pytest.mark.soak
-def test_zeromq(tmp_path: Path) -> None:
+def test_the_zeromq_benchmark_measures_plain_curve_and_tls(tmp_path: Path) -> None:
     found = bench("zmq", 50, tmp_path)
     assert [each["bytes"] for each in found["results"]] == [100, 1024, 65_536, 1_048_576]
     for each in found["results"]:
@@ -395,7 +399,7 @@ def test_zeromq(tmp_path: Path) -> None:
 
 
 @pytest.mark.soak
-def test_the_proxy(tmp_path: Path) -> None:
+def test_the_proxy_benchmark_reports_rates_latencies_and_memory(tmp_path: Path) -> None:
     found = bench("proxy", 2000, tmp_path)
     ours = {"ciphermq_1", "ciphermq_2"}
     for work in ("open_and_close", "large_messages", "small_messages", "mixed_messages", "tls_in"):

@@ -13,7 +13,7 @@ ROOT = Path(__file__).resolve().parents[2]
 
 
 @pytest.mark.soak
-def test_many_clients(tmp_path: Path) -> None:
+def test_the_clients_benchmark_reports_every_metric_and_cleans_up(tmp_path: Path) -> None:
     words = ["--json", "--messages", "100", "--rounds", "1", "--pairs", "2"]
     done = subprocess.run(
         [sys.executable, "-m", "bench", "clients", *words, "--directory", str(tmp_path)],

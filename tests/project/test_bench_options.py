@@ -17,7 +17,7 @@ PARTS = {"transactions": [drivers]}
 
 
 @pytest.mark.parametrize("name", TOPICS)
-def test_the_options_that_count(name: str) -> None:
+def test_each_topic_lists_exactly_the_options_that_it_reads(name: str) -> None:
     topic = TOPICS[name]
     modules = [topic.module, *PARTS.get(name, ())]
     read = set(re.findall(r"\boptions\.(\w+)", "".join(map(inspect.getsource, modules))))

@@ -36,7 +36,7 @@ def lost(old: Any, new: Any, where: str) -> Iterator[str]:
 
 
 @pytest.mark.parametrize("part", ["commands", "settings"])
-def test_no_word_is_gone(part: str, today: dict[str, Any]) -> None:
+def test_no_released_public_name_is_gone(part: str, today: dict[str, Any]) -> None:
     assert list(lost(RELEASED[part], today[part], part)) == []
 
 

@@ -58,7 +58,7 @@ def commands(command: Any, path: str) -> Iterator[tuple[str, Callable[..., Any]]
         yield from commands(below, f"{path} {name}")
 
 
-def test_every_option() -> None:
+def test_every_option_for_a_quantity_takes_units() -> None:
     parsed, forgotten = [], []
     for path, function in commands(typer.main.get_command(make_app()), "ciphermq"):
         for name, parameter in inspect.signature(function, eval_str=True).parameters.items():
@@ -77,7 +77,7 @@ def test_every_option() -> None:
     assert forgotten == []
 
 
-def test_every_flag_and_control_argument_of_the_proxy() -> None:
+def test_every_quantity_in_the_proxys_flags_and_commands_takes_units() -> None:
     def result(convert: Callable[[str], object], text: str) -> object:
         try:
             return convert(text)
@@ -97,7 +97,7 @@ def test_every_flag_and_control_argument_of_the_proxy() -> None:
     assert {name.rpartition("_")[2] for name in without_units} == counts
 
 
-def test_every_setting() -> None:
+def test_every_setting_for_a_quantity_has_the_unit_of_its_suffix() -> None:
     models: list[type[BaseModel]] = [*sections().values(), SenderPart]
     units = {}
     for model in models:
@@ -132,7 +132,7 @@ def functions_of(value: object) -> Iterator[Callable[..., Any]]:
                 yield member
 
 
-def test_every_public_argument() -> None:
+def test_every_public_duration_argument_takes_a_timedelta() -> None:
     annotations = {
         f"{function.__module__}.{function.__qualname__}: {name}": str(parameter.annotation)
         for function in public_functions()
@@ -147,7 +147,7 @@ def test_every_public_argument() -> None:
     ] == []
 
 
-def test_settings_with_units(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_settings_with_units_are_converted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     config = tmp_path / "config.toml"
     config.write_text('[server]\ndrain_seconds = "2m"\n[audit]\nkeep_days = "36h"\n')
     monkeypatch.setenv("CIPHERMQ_AUDIT__MAX_SIZE_MB", "2 GiB")
@@ -171,7 +171,7 @@ def test_a_wrong_option_is_named(
     assert f"'{option}': '{value}'" in capsys.readouterr().err
 
 
-def test_the_range_of_an_option() -> None:
+def test_a_value_outside_an_options_range_is_refused() -> None:
     days = DurationParser(unit="d", min=1, max=365, whole=True)
     assert [repr(days(typed)) for typed in ("2w", "48h", 30)] == ["14", "2", "30"]
     for parser, typed in ((days, "0"), (days, "53w"), (days, "36h"), (SizeParser(), "9999999TiB")):

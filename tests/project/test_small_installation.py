@@ -50,7 +50,7 @@ def run(code: str, *arguments: str) -> subprocess.CompletedProcess[str]:
     )
 
 
-def test_it_sends_and_receives() -> None:
+def test_a_small_installation_sends_and_receives() -> None:
     with TemporaryBroker() as broker:
         done = run(_TALK, broker.url, str(broker.identity("bob")))
     assert (done.stdout, done.returncode) == ("['hello']\n", 0), done.stderr
@@ -66,7 +66,7 @@ def test_it_sends_and_receives() -> None:
         ("import ciphermq.kombu", "celery"),
     ],
 )
-def test_what_is_missing_is_said_by_name(code: str, package: str) -> None:
+def test_a_missing_package_is_named_with_its_install_command(code: str, package: str) -> None:
     done = run(code)
     assert done.returncode != 0
     assert f"pip install '{package}" in done.stderr + done.stdout

@@ -57,7 +57,7 @@ def lines_with(pattern: str, paths: list[Path]) -> list[str]:
     return found
 
 
-def test_a_module_is_one_idea() -> None:
+def test_no_module_exceeds_the_line_limit() -> None:
     long = {place(path): len(path.read_text().splitlines()) for path in modules()}
     assert {name: count for name, count in long.items() if count > MOST_LINES} == {}
 
