@@ -14,7 +14,7 @@ pytestmark = pytest.mark.extended
 
 
 @pytest.mark.slow
-def test_months_pass_and_nobody_steps_in() -> None:
+def test_a_deployment_runs_for_months_without_an_operator() -> None:
     words = ("-m", "simulation.years", "--weeks", "16", "--identities", "4", "--copies", "3")
     done = subprocess.run(
         [sys.executable, *words],
