@@ -63,7 +63,7 @@ class CatalogConformance:
                 await catalog.put_key("a", 5, b"other")
             assert await catalog.get_key("a") == b"same"
 
-    async def test_puts_at_once_end_with_the_highest(self, open_catalog: Opener) -> None:
+    async def test_concurrent_puts_leave_the_highest_version(self, open_catalog: Opener) -> None:
         async with open_catalog() as catalog:
             puts = [catalog.put_key("a", version, b"%d" % version) for version in (3, 9, 5)]
             await asyncio.gather(*puts, return_exceptions=True)
@@ -158,7 +158,7 @@ class CatalogConformance:
             NOW_MS + 2,
         )
 
-    async def test_an_unknown_batch(self, open_catalog: Opener) -> None:
+    async def test_an_unknown_batch_has_no_trace(self, open_catalog: Opener) -> None:
         async with open_catalog() as catalog:
             assert await catalog.trace(new_batch_id(NOW_MS)) is None
 
@@ -233,7 +233,7 @@ class CatalogConformance:
             assert await catalog.trace(old) is None
             assert await catalog.trace(fresh) is not None
 
-    async def test_no_metadata_where_none_is_wanted(self, open_catalog: Opener) -> None:
+    async def test_no_metadata_is_kept_for_zero_days(self, open_catalog: Opener) -> None:
         batch_id = new_batch_id(NOW_MS)
         async with open_catalog(metadata_days=0) as catalog:
             catalog.note_published(publication(batch_id))

@@ -54,7 +54,7 @@ class EngineConformance:
 
     # --- topology -----------------------------------------------------------------------------
 
-    async def test_what_is_declared_is_there(self, engine: Engine) -> None:
+    async def test_declared_objects_are_listed_until_they_are_deleted(self, engine: Engine) -> None:
         info = await engine.declare_queue(QueueSpec("p", owner="ann", ttl_ms=5000))
         assert info.spec == QueueSpec("p", owner="ann", ttl_ms=5000)
         assert engine.queue("p") == info
@@ -72,7 +72,9 @@ class EngineConformance:
         assert engine.queue("p") is None
         assert engine.exchange("e") is None
 
-    async def test_declaring_again_is_agreement_or_refused(self, engine: Engine) -> None:
+    async def test_a_repeated_declaration_succeeds_only_with_the_same_properties(
+        self, engine: Engine
+    ) -> None:
         await engine.declare_queue(QueueSpec("q", owner="somebody else"))
         with pytest.raises(PreconditionFailed, match="max_tries"):
             await engine.declare_queue(QueueSpec("q", max_tries=3))
@@ -227,7 +229,7 @@ class EngineConformance:
             await publish(engine, batch("", receivers=("ann", "zoe")))
         await counted(engine, lambda: engine.queue("ann").messages_ready == 1)
 
-    async def test_what_goes_nowhere_comes_back(self, engine: Engine) -> None:
+    async def test_an_unroutable_batch_is_refused(self, engine: Engine) -> None:
         with pytest.raises(Unroutable, match="'nowhere'"):
             await publish(engine, batch("nowhere"))
         with pytest.raises(NotFound, match="'nowhere'"):
@@ -258,7 +260,9 @@ class EngineConformance:
             await publish(engine, other)
         assert engine.queue("q").batches == 1
 
-    async def test_refusals_come_by_the_awaitable(self, engine: Engine) -> None:
+    async def test_a_refusal_is_raised_by_the_awaitable_and_not_by_the_call(
+        self, engine: Engine
+    ) -> None:
         """The server keeps its publishes in order, so the call itself must never raise."""
         refused = engine.publish(batch("nowhere"))
         fine = engine.publish(batch())
@@ -271,7 +275,7 @@ class EngineConformance:
 
     # --- delivering ---------------------------------------------------------------------------
 
-    async def test_order_holds(self, engine: Engine) -> None:
+    async def test_batches_are_delivered_in_the_order_of_publishing(self, engine: Engine) -> None:
         if not engine.guarantees.order:
             return
         sent = [batch(size=100 * (n % 7)) for n in range(60)]
@@ -281,7 +285,9 @@ class EngineConformance:
         await until_async(lambda: len(consumer.got) == 60, "all of them")
         assert consumer.ids() == [each.header.batch_id for each in sent]
 
-    async def test_credit_and_cancel(self, engine: Engine) -> None:
+    async def test_credit_limits_deliveries_and_cancel_keeps_them_unacked(
+        self, engine: Engine
+    ) -> None:
         number, consumer = await consume(engine, credit=2)
         await publish(engine, *[batch(count=2) for _ in range(3)])
         await until_async(lambda: len(consumer.got) == 1, "one batch")
@@ -297,7 +303,7 @@ class EngineConformance:
         assert len(consumer.got) == 2
         assert consumer.ended == []
 
-    async def test_cancel_can_let_go(self, engine: Engine) -> None:
+    async def test_cancel_with_release_requeues_unacked_messages(self, engine: Engine) -> None:
         number, consumer = await consume(engine)
         await publish(engine, batch())
         await until_async(lambda: bool(consumer.got), "a delivery")
@@ -348,7 +354,9 @@ class EngineConformance:
         assert [each.redeliveries for each in both] == [1, 0]
         assert engine.queue("q").consumers == 0
 
-    async def test_fetch(self, engine: Engine) -> None:
+    async def test_fetch_returns_the_oldest_batches_until_it_has_enough(
+        self, engine: Engine
+    ) -> None:
         assert await fetch(engine) == []
         sent = [batch(count=2) for _ in range(3)]
         await publish(engine, *sent)
@@ -370,7 +378,7 @@ class EngineConformance:
 
     # --- settling -----------------------------------------------------------------------------
 
-    async def test_acks(self, engine: Engine) -> None:
+    async def test_only_the_holders_ack_settles_messages(self, engine: Engine) -> None:
         await publish(engine, batch(count=4))
         owner = object()
         (got,) = await engine.fetch("q", client="r", owner=owner, messages=1)
@@ -439,7 +447,7 @@ class EngineConformance:
         assert [each.live for each in back] == [0b01, 0b10]
         assert back[1].dead is None
 
-    async def test_what_expires_is_dead(self, engine: Engine) -> None:
+    async def test_an_expired_message_becomes_a_dead_letter(self, engine: Engine) -> None:
         await engine.declare_queue(QueueSpec("short", ttl_ms=100))
         await publish(engine, batch("short"))
         dead = await fetch_soon(engine, "dead.short")
