@@ -37,7 +37,9 @@ def bob(broker: TemporaryBroker) -> sync.Client:
     return broker.connect_sync("bob")
 
 
-def test_queues_and_exchanges(broker: TemporaryBroker, bob: sync.Client) -> None:
+def test_queue_and_exchange_calls_raise_their_documented_errors(
+    broker: TemporaryBroker, bob: sync.Client
+) -> None:
     admin = broker.connect_sync("admin")
     bob.declare_queue("jobs", max_messages=5)
     bob.declare_exchange("news")
@@ -69,7 +71,7 @@ def test_queues_and_exchanges(broker: TemporaryBroker, bob: sync.Client) -> None
         raises(errors.AccessRefused, getattr(bob, name), "missing")
 
 
-def test_sending(bob: sync.Client, tmp_path: Path) -> None:
+def test_sending_raises_its_documented_errors(bob: sync.Client, tmp_path: Path) -> None:
     raises(errors.UsageError, bob.sender, [])
     raises(errors.UsageError, bob.sender, "alice", queue="jobs", exchange="news")
     raises(errors.UnknownReceiver, bob.sender("nobody").send, "one")
@@ -86,7 +88,7 @@ def test_sending(bob: sync.Client, tmp_path: Path) -> None:
     raises(errors.UsageError, sender.send, "one")
 
 
-def test_receiving(bob: sync.Client) -> None:
+def test_receiving_raises_its_documented_errors(bob: sync.Client) -> None:
     raises(errors.UsageError, bob.receiver, prefetch=0)
     raises(errors.UsageError, bob.receiver, senders=[])
     with bob.receiver("alice") as receiver:
@@ -101,7 +103,7 @@ def test_receiving(bob: sync.Client) -> None:
     message.ack()
 
 
-def test_groups(bob: sync.Client) -> None:
+def test_groups_raise_their_documented_errors(bob: sync.Client) -> None:
     groups = bob.groups
     raises(errors.UsageError, groups.show, "no-slash")
     raises(errors.UnknownReceiver, groups.show, "bob/missing")
@@ -115,7 +117,7 @@ def test_groups(bob: sync.Client) -> None:
     raises(errors.UsageError, groups.remove, "bob/team", "bob")
 
 
-def test_inbox_and_outbox(bob: sync.Client, tmp_path: Path) -> None:
+def test_inbox_and_outbox_raise_their_documented_errors(bob: sync.Client, tmp_path: Path) -> None:
     raises(errors.UsageError, ciphermq.Inbox, tmp_path / "inbox", remember=60)
     raises(errors.InboxError, ciphermq.Inbox, tmp_path)
     raises(errors.StoreError, ciphermq.Outbox, tmp_path)
@@ -128,7 +130,7 @@ def test_inbox_and_outbox(bob: sync.Client, tmp_path: Path) -> None:
 
 
 @pytest.mark.needs("tables")
-def test_tables(tmp_path: Path) -> None:
+def test_tables_raise_their_documented_errors(tmp_path: Path) -> None:
     from ciphermq import tables
 
     path, sizes = tmp_path / "table", {"slots": 4096, "key_size": 2, "value_size": 1}

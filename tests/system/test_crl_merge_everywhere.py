@@ -84,7 +84,7 @@ def case(request: pytest.FixtureRequest, made: Deployment, first: RevocationList
     return Case(made, first, request.param)
 
 
-def test_a_client(made: Deployment, case: Case, tmp_path: Path) -> None:
+def test_a_client_merges_an_installed_crl(made: Deployment, case: Case, tmp_path: Path) -> None:
     alice, other_process = made.load("alice"), made.load("alice")
     other_process.refresh()
     for _ in range(2):
@@ -107,13 +107,13 @@ def test_an_identity_reports_its_revocation_by_a_crl_that_is_set_aside(
     assert "CRL 6" in str(alice.directory.revocation())
 
 
-def test_an_answer_of_the_ca(made: Deployment, case: Case) -> None:
+def test_a_crl_in_an_answer_of_the_ca_is_merged(made: Deployment, case: Case) -> None:
     with suppress(RevocationListStale):
         import_crl(made.identity("alice"), case.second, now_ms())
     case.check(made.load("alice").verifier.revocation_lists)
 
 
-def test_a_mount(
+def test_a_mounted_identity_merges_a_new_crl(
     made: Deployment, case: Case, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     secret, mount = secret_of(made.identity("alice")), tmp_path / "mount"
@@ -140,7 +140,9 @@ def started(made: Deployment, *, cached: bool = False) -> TlsReloader:
 
 @pytest.mark.parametrize("cached", [False, True], ids=["no cache", "cache"])
 @pytest.mark.parametrize("spoilt", [False, True], ids=["good files", "bad key"])
-async def test_a_brokers_file(made: Deployment, case: Case, cached: bool, spoilt: bool) -> None:
+async def test_a_broker_merges_the_crl_in_its_file(
+    made: Deployment, case: Case, cached: bool, spoilt: bool
+) -> None:
     tls, key = started(made, cached=cached), made.server_dir / "server.key"
     await tls.cache_crls()
     crl_file.write(made.server_dir / files.CRL, [case.second])
@@ -163,7 +165,7 @@ async def intake_takes(made: Deployment, tls: TlsReloader, crl: RevocationList) 
     await CrlIntake(tls, store, tls._now_ms, changed).take("alice", crl.der)
 
 
-async def test_a_broker_and_its_client(made: Deployment, case: Case) -> None:
+async def test_a_broker_merges_a_crl_from_a_client(made: Deployment, case: Case) -> None:
     tls = started(made)
     with suppress(BadRequest):
         await intake_takes(made, tls, case.second)
@@ -276,7 +278,7 @@ def zmq_server(made: Deployment, first: RevocationList) -> ssl.SSLContext:
 
 
 @pytest.mark.needs("zmq")
-def test_a_zeromq_context(made: Deployment, zmq_server, case: Case) -> None:
+def test_a_zeromq_context_merges_a_new_crl(made: Deployment, zmq_server, case: Case) -> None:
     crl_file.write(made.server_dir / files.CRL, [case.second])
     zmq_server.look()
     case.check(zmq_server._crls)

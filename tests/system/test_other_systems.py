@@ -36,13 +36,15 @@ def python(*words: object) -> subprocess.CompletedProcess[str]:
     )
 
 
-def test_the_demo_on_macos(full_syncs: Path) -> None:
+def test_the_demo_runs_on_simulated_macos(full_syncs: Path) -> None:
     done = python("-m", "ciphermq", "demo", "--messages", 300)
     assert done.returncode == 0, done.stdout + done.stderr
     assert full_syncs.stat().st_size
 
 
-def test_a_developers_day_on_macos(full_syncs: Path, tmp_path: Path, free_port: int) -> None:
+def test_everyday_commands_work_on_simulated_macos(
+    full_syncs: Path, tmp_path: Path, free_port: int
+) -> None:
     (large := tmp_path / "large").write_bytes(os.urandom(2 * limits.MIB))
     with TemporaryDeployment(
         tmp_path / "work", ["alice", "bob"], port=processes.free_port()

@@ -40,24 +40,24 @@ def save(request: pytest.FixtureRequest, tmp_path: Path) -> Save:
     return write
 
 
-def test_a_pin(save: Save) -> None:
+def test_a_pin_is_read_however_it_was_saved(save: Save) -> None:
     assert pin.read_file(save("1234 \n")) == pin.Pin("1234")
 
 
-def test_a_pin_from_a_secret_store(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_pin_from_a_secret_store_loses_its_newline(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("SOME_PIN", "1234\n")
     assert pin.read("env:SOME_PIN", Path()) == pin.Pin("1234")
     with pytest.raises(PinError):
         pin.Pin(" \n")
 
 
-def test_an_at_rest_key(save: Save) -> None:
+def test_an_at_rest_key_is_read_however_it_was_saved(save: Save) -> None:
     key = AtRestKey(bytes(range(32)))
     assert AtRestKey.load(save(bytes(range(32)).hex() + "\n")).matches(key.check_value())
 
 
 @pytest.mark.needs("v1")
-def test_a_key_of_1x(save: Save) -> None:
+def test_a_key_of_1x_is_read_however_it_was_saved(save: Save) -> None:
     from ciphermq.v1.keys import V1Key
 
     key = os.urandom(32)
@@ -65,33 +65,33 @@ def test_a_key_of_1x(save: Save) -> None:
     assert V1Key.load(save(text)).public_key == V1Key(key).public_key
 
 
-def test_a_sealing_key(save: Save) -> None:
+def test_a_sealing_key_is_read_however_it_was_saved(save: Save) -> None:
     key = os.urandom(32)
     text = files.encode_key(Suite.X25519, key).decode()
     assert files.FileOpener.load(save(text)).private_bytes() == key
 
 
-def test_an_identity_s_settings(save: Save) -> None:
+def test_an_identitys_settings_are_read_however_they_were_saved(save: Save) -> None:
     text = 'name = "alice"\nurl = "cmq://localhost"\n'
     assert IdentitySettings.parse(save(text).read_bytes(), "it").name == "alice"
 
 
 @pytest.mark.needs("proxy")
-def test_a_proxy_s_configuration(save: Save) -> None:
+def test_a_proxys_configuration_is_read_however_it_was_saved(save: Save) -> None:
     from ciphermq.proxy import config as proxy
 
     assert proxy.load(save("[[listeners]]\nport = 5672\n")).listeners[0].port == 5672
 
 
 @pytest.mark.needs("proxy")
-def test_a_password_of_rabbitmq(save: Save) -> None:
+def test_a_password_of_rabbitmq_is_read_however_it_was_saved(save: Save) -> None:
     from ciphermq.proxy.migration import arguments
 
     found = arguments.login("http://admin@localhost:15672", None, save("two words \n"), "")
     assert found.password == "two words "
 
 
-def test_a_certificate_request(save: Save, tmp_path: Path) -> None:
+def test_a_certificate_request_is_read_however_it_was_saved(save: Save, tmp_path: Path) -> None:
     text = enrol.request(tmp_path / "alice", name="alice").decode()
     assert load_request(save(text).read_bytes()).is_signature_valid
 

@@ -80,7 +80,7 @@ async def test_cant_continue_after_the_token_is_pulled_out(
         batch("carol", identity.signer, key_of(alice.identity))
 
 
-async def test_what_it_has_signed_counts_until_the_certificate_is_revoked(
+async def test_an_intruders_key_record_counts_until_the_certificate_is_revoked(
     deployment: Deployment, broker: Broker, join: Join, alice: Client, hsm: SoftHsm
 ) -> None:
     """The limit of the test above: a key record for the intruder's own key outlasts the token."""

@@ -23,7 +23,7 @@ BATCH = 20
 STALL_TIMEOUT = 120.0
 
 
-def test_each_key_s_effects_happen_once_and_in_order(database: Database, tmp_path: Path) -> None:
+def test_each_keys_effects_happen_once_and_in_order(database: Database, tmp_path: Path) -> None:
     def start(kind: str) -> CommandProcess:
         path = os.pathsep.join([str(Path(__file__).parents[2]), os.environ.get("PYTHONPATH", "")])
         words = kind, stage.url, database.url

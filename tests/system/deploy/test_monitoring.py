@@ -69,7 +69,7 @@ def test_the_proxys_metrics_have_conventional_names() -> None:
     assert lint(render(proxy.PREFIX, proxy.FAMILIES, values)) == set()
 
 
-def test_what_wakes_an_operator() -> None:
+def test_the_alert_rules_pass_their_promtool_tests() -> None:
     words = [program("promtool"), "test", "rules", str(Path(__file__).with_name("alerts.yaml"))]
     made = subprocess.run(words, capture_output=True, text=True, check=False)
     assert made.returncode == 0, made.stdout + made.stderr

@@ -90,7 +90,7 @@ def recipe() -> str:
     return "\n".join(pages.commands("security/secrets", "Vault transit"))
 
 
-async def test_the_recipe_and_each_way_in_which_vault_fails(
+async def test_the_recipe_works_and_each_failure_of_vault_is_named(
     vault: Vault,
     tmp_path: Path,
     free_port: int,

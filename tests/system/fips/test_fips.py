@@ -57,7 +57,7 @@ def run(module: str, *words: str, **environment: str) -> subprocess.CompletedPro
         pytest.param("ciphermq.proxy.main", ["--control"], marks=pytest.mark.needs("proxy")),
     ],
 )
-def test_it_is_not_promised_where_openssl_does_not_keep_it(
+def test_fips_mode_is_refused_without_a_fips_openssl(
     module: str, words: list[str], tmp_path: Path
 ) -> None:
     ended = run(module, *words, str(tmp_path / "new"), CIPHERMQ_FIPS="1")
@@ -68,14 +68,14 @@ def test_it_is_not_promised_where_openssl_does_not_keep_it(
 
 
 @without_fips
-def test_a_value_that_says_neither_yes_nor_no(tmp_path: Path) -> None:
+def test_an_invalid_value_of_the_fips_variable_is_refused(tmp_path: Path) -> None:
     home = str(tmp_path / "new")
     ended = run("ciphermq", "init", "--no-passphrase", home, CIPHERMQ_FIPS="yes")
     assert ended.returncode != 0
     assert all(value in ended.stderr for value in ("CIPHERMQ_FIPS", "'yes'", "1 or 0"))
 
 
-def test_a_box_of_fips_mode_opens_in_both() -> None:
+def test_a_box_from_fips_mode_opens_in_both_modes() -> None:
     assert passphrase.open_box(b"right", PBKDF2_BOX, b"label", "the box") == b"the secret"
 
 
@@ -106,7 +106,7 @@ def test_the_cryptography_of_1_x_is_refused_by_name(tmp_path: Path) -> None:
 
 
 @with_fips
-def test_from_init_to_a_received_message(tmp_path: Path) -> None:
+def test_a_new_deployment_delivers_a_message_in_fips_mode(tmp_path: Path) -> None:
     home = tmp_path / "home"
     secrets = {"CIPHERMQ_PASSPHRASE": "long enough", "CIPHERMQ_IDENTITY_PASSPHRASE": "its own"}
     words = ["--home", str(home)]

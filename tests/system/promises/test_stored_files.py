@@ -132,7 +132,7 @@ def test_all_that_waits_comes_once_and_in_order(stored: Deployment) -> None:
 
 
 @since_b1
-def test_groups_delays_large_payloads_and_the_audit_trail(stored: Deployment) -> None:
+def test_stored_groups_delays_large_payloads_and_audit_trail_are_read(stored: Deployment) -> None:
     stored.now += 3600  # the delay
     stored.serve()
     assert stored.run("receive", "alice/work", "-i", "bob", "--raw", "-n", "40") == FIRST

@@ -107,7 +107,9 @@ def test_a_years_end_passes_without_a_restart(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_a_released_client_works_beside_it(tmp_path: Path, each_release: Path) -> None:
+def test_a_released_client_works_with_a_renewing_deployment(
+    tmp_path: Path, each_release: Path
+) -> None:
     old = {"PYTHONPATH": str(each_release)}
     with TemporaryDeployment(tmp_path / "stage", ["bob"], port=free_port()) as stage:
         enrol(stage)
