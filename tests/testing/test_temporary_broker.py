@@ -183,7 +183,7 @@ def test_wrong_settings_are_named(settings: Any, named: str, temporary: Path) ->
     assert list(temporary.iterdir()) == []
 
 
-def test_it_works_only_inside_its_block() -> None:
+def test_a_temporary_broker_works_only_inside_its_block() -> None:
     broker = TemporaryBroker()
     with pytest.raises(UsageError):
         broker.identity("bob")

@@ -43,7 +43,7 @@ def test_the_examples_pass_in_an_applications_own_pytest_run(tmp_path: Path) -> 
     assert list(temporary.iterdir()) == []
 
 
-def test_importing_it_loads_neither_pytest_nor_the_server() -> None:
+def test_importing_ciphermq_testing_loads_neither_pytest_nor_the_server() -> None:
     loaded = python("-c", "import sys, ciphermq.testing; print(*sys.modules)").split()
     assert "ciphermq.testing.broker" in loaded
     assert {"pytest", "cryptography", "ciphermq.server", "ciphermq.client"}.isdisjoint(loaded)
