@@ -62,7 +62,7 @@ def keys_of(record: bytes, party: Party) -> tuple[GroupKey, ...]:
     return groups.open_keys(said, party.name, member.secret, party.opener)
 
 
-def test_an_honest_record() -> None:
+def test_a_genuine_record_verifies_and_gives_each_member_the_key() -> None:
     found = verify(GOOD)
     assert (found.group, found.owner, found.clients) == ("alice/jobs", "alice", ("alice", "bob"))
     assert found.key_id == KEY.opener().key_id
@@ -87,7 +87,7 @@ def test_any_changed_byte_is_refused(at: int, flip: int) -> None:
 # --- forged, swapped --------------------------------------------------------------------------
 
 
-def test_a_broker_can_not_add_a_member() -> None:
+def test_a_broker_cannot_add_a_member() -> None:
     with pytest.raises(KeyRecordForged, match="signature"):
         verify(altered(GOOD, members=with_member(GOOD, MALLORY)))
 
@@ -100,7 +100,7 @@ def test_nobody_else_signs_for_the_owner() -> None:
         verify(group_record(stranger))
 
 
-def test_another_group_of_the_same_owner() -> None:
+def test_another_group_of_the_same_owner_is_refused() -> None:
     with pytest.raises(KeyRecordSwapped, match=r"'alice/jobs'.*'alice/others'"):
         verify(group_record(ALICE, [MALLORY], group="alice/others"))
 
@@ -115,7 +115,7 @@ def test_a_wrap_is_for_one_member_of_one_group() -> None:
             groups.open_keys(record, client, bob.secret, BOB.opener)
 
 
-def test_an_owner_s_wrong_records() -> None:
+def test_a_malformed_record_is_refused_although_its_owner_signed_it() -> None:
     other = GroupKey.create(Suite.X25519)
     said = verify(GOOD)
     for changes, sentence in (
@@ -179,7 +179,7 @@ def test_an_expired_record_counts_for_members_only() -> None:
     assert verify(GOOD, now_ms=late, verifier=verifier, ended=True).clients == ("alice", "bob")
 
 
-def test_an_owner_whose_certificate_has_expired() -> None:
+def test_an_expired_owners_record_counts_only_where_expiry_is_allowed() -> None:
     brief = OURS.party("alice", lifetime=2 * limits.DAY)
     record = group_record(brief)
     with pytest.raises(KeyRecordExpired, match="identity renew"):
@@ -187,12 +187,12 @@ def test_an_owner_whose_certificate_has_expired() -> None:
     assert verify(record, now_ms=NOW_MS + 2 * DAY_MS, ended=True).owner == "alice"
 
 
-def test_a_record_of_the_future() -> None:
+def test_a_postdated_record_is_refused() -> None:
     with pytest.raises(KeyRecordNotYetValid, match="clocks"):
         verify(group_record(ALICE, start_ms=NOW_MS + SKEW_MS + 1))
 
 
-def test_a_revoked_owner() -> None:
+def test_a_revoked_owners_record_is_refused() -> None:
     serial = VERIFIER.check_signer(ALICE.signer.chain, NOW_MS, NOW_MS).serial
     for ended in (False, True):
         with pytest.raises(KeyRecordRevoked, match="until"):
@@ -211,7 +211,7 @@ def accept(trust: TrustFile, record: bytes) -> VerifiedGroup:
     return trust.accept_group(record, expected_group="alice/jobs", verifier=VERIFIER, now_ms=NOW_MS)
 
 
-def test_an_older_record_than_one_seen(trust: TrustFile) -> None:
+def test_a_rollback_to_an_older_record_is_refused(trust: TrustFile) -> None:
     newer = group_record(ALICE, version=NOW_MS + 1)
     accept(trust, GOOD)
     accept(trust, newer)
@@ -221,7 +221,7 @@ def test_an_older_record_than_one_seen(trust: TrustFile) -> None:
     assert trust.clients().keys() == {"alice"}
 
 
-def test_the_owner_s_key_is_pinned(trust: TrustFile) -> None:
+def test_the_owners_key_is_pinned(trust: TrustFile) -> None:
     accept(trust, GOOD)
     other = OURS.party("alice")
     changed = group_record(other, version=5)

@@ -61,7 +61,7 @@ def test_every_member_gets_every_key(vector: dict[str, Any]) -> None:
 
 
 @pytest.mark.parametrize("vector", VECTORS["refused"], ids=lambda vector: vector["name"])
-def test_what_must_be_refused_is_by_its_own_error(vector: dict[str, Any]) -> None:
+def test_each_invalid_vector_is_refused_with_its_own_error(vector: dict[str, Any]) -> None:
     with pytest.raises(errors.KeyRecordError) as caught:
         verify(vector["record"])
     assert caught.value.code == vector["error"]

@@ -71,7 +71,7 @@ def test_a_record_is_written_as_it_always_was(vector: Vector) -> None:
 
 
 @pytest.mark.parametrize("vector", REFUSED)
-def test_what_must_be_refused_is_by_its_own_error(vector: Vector) -> None:
+def test_each_invalid_vector_is_refused_with_its_own_error(vector: Vector) -> None:
     pin = bytes.fromhex(VECTORS["accepted"][0]["certificate_key_sha256"])
     with pytest.raises(errors.KeyRecordError) as caught:
         verify(

@@ -94,7 +94,7 @@ def resign(record: bytes, party: Party, **changes: object) -> bytes:
 GOOD = record_of()
 
 
-def test_an_honest_record() -> None:
+def test_a_genuine_record_verifies() -> None:
     found = verify(GOOD)
     assert (found.client, found.public_key) == ("bob", BOB.opener.public_key)
     assert found.key_id == BOB.opener.key_id
@@ -115,13 +115,13 @@ def test_any_changed_byte_is_refused(at: int, flip: int) -> None:
 # --- forged ---------------------------------------------------------------------------------------
 
 
-def test_another_key_in_the_record() -> None:
+def test_a_record_with_a_replaced_key_is_refused() -> None:
     other = MALLORY.opener
     with pytest.raises(KeyRecordForged, match="signature"):
         verify(forge(GOOD, public_key=other.public_key, key_id=other.key_id))
 
 
-def test_a_key_that_the_key_id_does_not_name() -> None:
+def test_a_key_that_the_key_id_does_not_name_is_refused() -> None:
     lying = resign(GOOD, BOB, public_key=MALLORY.opener.public_key)
     with pytest.raises(KeyRecordMalformed, match="another key"):
         verify(lying)
@@ -131,36 +131,36 @@ def test_a_key_that_the_key_id_does_not_name() -> None:
     "changes",
     [{"version": NOW_MS + 1}, {"not_after_ms": NOW_MS + 40 * DAY_MS}, {"client": "mallory"}],
 )
-def test_anything_else_changed_in_the_record(changes: dict[str, object]) -> None:
+def test_a_change_to_any_other_field_is_refused(changes: dict[str, object]) -> None:
     with pytest.raises(KeyRecordForged):
         verify(forge(GOOD, **changes))
 
 
-def test_another_client_s_signature_in_bob_s_name() -> None:
+def test_a_record_signed_by_another_client_is_refused() -> None:
     forged = resign(GOOD, MALLORY, certificate_sha256=MALLORY.signer.certificate_sha256)
     with pytest.raises(KeyRecordForged, match="'mallory'"):
         verify(forged)
 
 
-def test_another_certificate_beside_it() -> None:
+def test_a_record_with_another_certificate_than_it_names_is_refused() -> None:
     with pytest.raises(KeyRecordForged, match="names"):
         verify(resign(GOOD, MALLORY))
 
 
-def test_another_ca() -> None:
+def test_a_record_from_another_ca_is_refused() -> None:
     impostor = MemoryAuthority().party("bob")
     with pytest.raises(KeyRecordForged, match="another CA"):
         verify(record_of(impostor))
 
 
-def test_a_batch_s_signature_is_no_record_s() -> None:
+def test_a_signature_with_the_batch_label_is_refused_on_a_record() -> None:
     signed = keyrecord.parse(GOOD)
     batchlike = BOB.signer.sign(b" " * 64 + b"CipherMQ/2 batch\0" + signed.body)
     with pytest.raises(KeyRecordForged):
         verify(keyrecord.build(signed.body, signed.chain, batchlike))
 
 
-def test_the_other_spelling_of_the_signature() -> None:
+def test_the_malleated_form_of_a_signature_is_refused() -> None:
     """(r, n - s) verifies as well as (r, s); only one is the owner's."""
     from cryptography.hazmat.primitives.asymmetric.utils import (
         decode_dss_signature,
@@ -178,7 +178,7 @@ def test_the_other_spelling_of_the_signature() -> None:
 # --- swapped --------------------------------------------------------------------------------------
 
 
-def test_another_client_s_genuine_record() -> None:
+def test_another_clients_genuine_record_is_refused() -> None:
     with pytest.raises(KeyRecordSwapped, match=r"'bob'.*'mallory'"):
         verify(record_of(MALLORY))
 
@@ -193,20 +193,20 @@ def test_an_expired_record_says_who_must_do_what() -> None:
         verify(record, now_ms=NOW_MS + DAY_MS + SKEW_MS + 1)
 
 
-def test_a_record_of_the_future() -> None:
+def test_a_record_postdated_beyond_the_clock_skew_is_refused() -> None:
     record = record_of(start_ms=NOW_MS + SKEW_MS)
     verify(record)
     with pytest.raises(KeyRecordNotYetValid, match="clocks"):
         verify(record, now_ms=NOW_MS - 1)
 
 
-def test_an_owner_whose_certificate_has_expired() -> None:
+def test_a_record_with_an_expired_certificate_is_refused() -> None:
     brief = OURS.party("bob", lifetime=2 * limits.DAY)
     with pytest.raises(KeyRecordExpired, match=r"'bob'.*certificate"):
         verify(record_of(brief), now_ms=NOW_MS + 2 * DAY_MS)
 
 
-def test_an_owner_whose_certificate_is_yet_to_come() -> None:
+def test_a_record_whose_certificate_is_not_yet_valid_is_refused() -> None:
     early = OURS.party("bob", now_ms=NOW_MS + 9 * DAY_MS)
     with pytest.raises(KeyRecordNotYetValid, match="machine's clock"):
         verify(record_of(early))
@@ -215,7 +215,7 @@ def test_an_owner_whose_certificate_is_yet_to_come() -> None:
 # --- rolled back ----------------------------------------------------------------------------------
 
 
-def test_an_older_version_than_was_seen() -> None:
+def test_a_rollback_to_an_older_version_is_refused() -> None:
     assert verify(GOOD, highest=NOW_MS).version == NOW_MS
     with pytest.raises(KeyRecordRolledBack, match=rf"{NOW_MS} .*{NOW_MS + 1}"):
         verify(GOOD, highest=NOW_MS + 1)
@@ -232,13 +232,13 @@ def test_versions_rise_even_when_the_clock_goes_back() -> None:
 # --- revoked --------------------------------------------------------------------------------------
 
 
-def test_an_owner_whose_certificate_is_revoked() -> None:
+def test_a_record_with_a_revoked_certificate_is_refused() -> None:
     info = VERIFIER.check_signer(BOB.signer.chain, NOW_MS, NOW_MS)
     with pytest.raises(KeyRecordRevoked, match="'bob'"):
         verify(GOOD, verifier=OURS.verifier(info.serial))
 
 
-def test_who_can_t_judge_says_so_and_blames_nobody() -> None:
+def test_a_stale_crl_or_wrong_clock_is_not_blamed_on_the_record() -> None:
     with pytest.raises(RevocationListStale, match="no CRL"):
         verify(GOOD, verifier=ChainVerifier([OURS.der]))
     with pytest.raises(RevocationListStale, match="expired"):
@@ -251,14 +251,14 @@ def test_who_can_t_judge_says_so_and_blames_nobody() -> None:
 # --- the certificate key changed ------------------------------------------------------------------
 
 
-def test_a_new_sealing_key_under_the_same_certificate_key() -> None:
+def test_a_new_sealing_key_under_the_same_certificate_key_is_accepted() -> None:
     pin = verify(GOOD).certificate_key_sha256
     renewed = dataclasses.replace(BOB, opener=OURS.party("bob").opener)
     found = verify(record_of(renewed, version=NOW_MS + 1), highest=NOW_MS, pin=pin)
     assert found.public_key == renewed.opener.public_key
 
 
-def test_a_new_certificate_for_the_same_key() -> None:
+def test_a_new_certificate_for_the_same_key_is_accepted() -> None:
     pin = verify(GOOD).certificate_key_sha256
     certificate = odd.certificate(
         OURS.issuer, "bob", uris=None, public_key=BOB.signer._key.public_key()
@@ -292,7 +292,7 @@ def test_the_change_is_reported_before_the_version_is_judged() -> None:
 # --- what others would refuse is not made ---------------------------------------------------------
 
 
-def test_a_record_for_more_than_a_year() -> None:
+def test_a_record_for_more_than_a_year_cannot_be_made() -> None:
     with pytest.raises(UsageError, match="365 days"):
         record_of(days=366)
 
@@ -308,7 +308,7 @@ def test_every_suite_has_its_record(suite: keys.Suite) -> None:
 # --- fingerprints ---------------------------------------------------------------------------------
 
 
-def test_fingerprints_are_for_people() -> None:
+def test_a_fingerprint_is_printed_in_groups_and_parsed_in_any_usual_form() -> None:
     digest = bytes(range(32))
     text = key_records.fingerprint(digest)
     assert text.startswith("0001 0203 0405 ")
@@ -318,6 +318,6 @@ def test_fingerprints_are_for_people() -> None:
 
 
 @pytest.mark.parametrize("text", ["", "0001", "g" * 64, "00" * 31, "00" * 33])
-def test_what_is_no_fingerprint(text: str) -> None:
+def test_a_malformed_fingerprint_is_refused(text: str) -> None:
     with pytest.raises(UsageError, match="64"):
         key_records.parse_fingerprint(text)

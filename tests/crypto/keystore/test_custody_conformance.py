@@ -124,12 +124,12 @@ def test_an_opener_gives_out_session_keys_only(opener: Opener, size: int) -> Non
         opener.unwrap(wrapped, INFO)
 
 
-def test_a_keyring_takes_it(opener: Opener) -> None:
+def test_a_keyring_finds_an_opener_by_its_key_id(opener: Opener) -> None:
     keyring = Keyring([opener])
     assert keyring.find(opener.key_id) is opener
 
 
-def test_an_openers_words_hold_no_secret(opener: Opener, custody: str) -> None:
+def test_an_opener_shows_its_key_id_and_whether_it_blocks(opener: Opener, custody: str) -> None:
     assert opener.key_id.hex() in repr(opener)
     assert opener.blocking is (custody == "pkcs11")
 

@@ -49,7 +49,9 @@ def refusal(files: dict[str, Path]) -> str:
 
 
 @pytest.mark.parametrize("which", ["certificate", "authority"])
-def test_a_certificate_in_another_form(server: dict[str, Path], which: str) -> None:
+def test_a_certificate_that_is_not_pem_gets_a_conversion_command(
+    server: dict[str, Path], which: str
+) -> None:
     path = server[which]
     certificate = x509.load_pem_x509_certificate(path.read_bytes())
     forms = {
@@ -65,20 +67,20 @@ def test_a_certificate_in_another_form(server: dict[str, Path], which: str) -> N
         assert str(path) in said.partition("PEM is needed: ")[2]
 
 
-def test_a_key_in_another_form(server: dict[str, Path]) -> None:
+def test_a_key_in_der_gets_a_conversion_command(server: dict[str, Path]) -> None:
     key = load_pem_private_key(server["key"].read_bytes(), None)
     for form in (PrivateFormat.PKCS8, PrivateFormat.TraditionalOpenSSL):
         server["key"].write_bytes(key.private_bytes(Encoding.DER, form, NoEncryption()))
         assert "openssl pkey -inform DER" in refusal(server)
 
 
-def test_a_crl_in_another_form(server: dict[str, Path]) -> None:
+def test_a_crl_in_der_gets_a_conversion_command(server: dict[str, Path]) -> None:
     crl = x509.load_pem_x509_crl(server["revocations"].read_bytes())
     server["revocations"].write_bytes(crl.public_bytes(Encoding.DER))
     assert "openssl crl -inform DER" in refusal(server)
 
 
-def test_pkcs12(server: dict[str, Path]) -> None:
+def test_a_pkcs12_file_gets_a_conversion_command(server: dict[str, Path]) -> None:
     key = load_pem_private_key(server["key"].read_bytes(), None)
     certificate = x509.load_pem_x509_certificate(server["certificate"].read_bytes())
     data = pkcs12.serialize_key_and_certificates(b"it", key, certificate, None, NoEncryption())  # type: ignore[arg-type]
@@ -86,7 +88,7 @@ def test_pkcs12(server: dict[str, Path]) -> None:
     assert "openssl pkcs12 -nodes" in refusal(server)
 
 
-def test_the_ca_first(server: dict[str, Path]) -> None:
+def test_a_chain_that_begins_with_the_ca_is_refused(server: dict[str, Path]) -> None:
     own, authority = server["certificate"].read_bytes(), server["authority"].read_bytes()
     server["certificate"].write_bytes(authority + own)
     with pytest.raises(CertificateError, match="first"):
@@ -98,13 +100,13 @@ def test_the_ca_first(server: dict[str, Path]) -> None:
         tls.server_context(**server)
 
 
-def test_a_mark_is_nothing_to_complain_of(server: dict[str, Path]) -> None:
+def test_pem_files_with_a_byte_order_mark_are_accepted(server: dict[str, Path]) -> None:
     for path in server.values():
         path.write_bytes(b"\xef\xbb\xbf" + path.read_bytes())
     tls.server_context(**server)
 
 
-def test_what_is_to_be_taken_over(server: dict[str, Path], tmp_path: Path) -> None:
+def test_importing_a_der_file_names_its_format(server: dict[str, Path], tmp_path: Path) -> None:
     der = tmp_path / "alice.cer"
     certificate = x509.load_pem_x509_certificate(server["certificate"].read_bytes())
     der.write_bytes(certificate.public_bytes(Encoding.DER))

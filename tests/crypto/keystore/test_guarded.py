@@ -71,7 +71,7 @@ def test_the_documents_chain_holds_the_lock_to_its_end() -> None:
     assert _other_thread_gets(guarded, 60)
 
 
-def test_the_documented_example() -> None:
+def test_the_documented_example_runs() -> None:
     (program,) = blocks("client/basics", "python", "A map that threads share")
     names: dict[str, Any] = {}
     exec(program, names)
@@ -79,7 +79,7 @@ def test_the_documented_example() -> None:
     assert names["Guarded"] is Guarded
 
 
-def test_it_is_released_however_the_block_ends() -> None:
+def test_the_lock_is_released_when_its_block_raises() -> None:
     guarded = Guarded({"a": 1})
     with pytest.raises(ZeroDivisionError), guarded.lock() as view:
         view["a"] = 1 // 0
@@ -160,7 +160,7 @@ def test_a_thread_may_fork_while_it_holds_the_lock() -> None:
     subprocess.run([sys.executable, "-c", textwrap.dedent(program)], check=True, timeout=20)
 
 
-def test_what_was_given_in_is_no_other_way_in() -> None:
+def test_the_original_dict_gives_no_access_to_the_guarded_content() -> None:
     content = {"a": 1}
     guarded = Guarded(content)
     content["a"] = 2

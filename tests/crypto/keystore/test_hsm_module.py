@@ -27,7 +27,7 @@ def hsm(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> SoftHsm:
     return made
 
 
-def test_the_documented_program(
+def test_the_documented_program_prints_its_secret(
     hsm: SoftHsm, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setenv("CIPHERMQ_PIN", PIN)
@@ -57,7 +57,7 @@ def test_what_is_encrypted_names_its_token(hsm: SoftHsm) -> None:
         module.decrypt(encrypted, pin=PIN, token="second")
 
 
-def test_what_can_not_be(hsm: SoftHsm) -> None:
+def test_wrong_ids_tokens_and_ciphertexts_raise_clear_errors(hsm: SoftHsm) -> None:
     with pytest.raises(UsageError, match=r"id\b"):
         module.encrypt(SECRET, "x")
     with pytest.raises(TokenError, match=r"77.*PIN"):

@@ -113,7 +113,7 @@ def test_an_encrypted_key_opens_only_as_the_key_it_names() -> None:
         armoured("CIPHERMQ PRIVATE KEY", b"\x03" + bytes(48)),
     ],
 )
-def test_what_is_no_key_file_is_reported(data: bytes) -> None:
+def test_a_malformed_key_file_is_reported(data: bytes) -> None:
     with pytest.raises(IdentityError, match=r"^it "):
         decode_key(data, "it")
 

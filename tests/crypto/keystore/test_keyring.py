@@ -37,7 +37,7 @@ def test_a_key_that_is_not_here_names_those_that_are() -> None:
         Keyring().find(gone.key_id)
 
 
-def test_the_same_key_twice_is_one() -> None:
+def test_a_key_that_is_added_twice_is_kept_once() -> None:
     private = keys.generate(Suite.X25519)
     keyring = Keyring()
     for _ in range(2):

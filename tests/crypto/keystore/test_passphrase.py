@@ -34,7 +34,7 @@ def test_two_boxes_of_the_same_differ() -> None:
 
 
 @pytest.mark.parametrize(("phrase", "label"), [(b"wrong", b"label"), (b"right", b"lobel")])
-def test_the_wrong_passphrase_and_the_wrong_purpose(phrase: bytes, label: bytes) -> None:
+def test_a_wrong_passphrase_or_purpose_does_not_open_a_box(phrase: bytes, label: bytes) -> None:
     with pytest.raises(PassphraseError, match=r"the box.*wrong"):
         open_box(BOX, phrase, label)
 
@@ -59,14 +59,14 @@ def test_any_cut_is_noticed(length: int) -> None:
 @pytest.mark.parametrize(
     "cost", [(31, 8, 1), (20, 64, 1), (4, 0, 1), (4, 8, 0), (4, 8, 17), (0, 8, 1), (255, 255, 1)]
 )
-def test_a_box_can_t_ask_for_all_of_the_machine(cost: tuple[int, int, int]) -> None:
+def test_a_box_cannot_ask_for_all_of_the_machine(cost: tuple[int, int, int]) -> None:
     greedy = BOX[:5] + struct.pack("BBB", *cost) + BOX[8:]
     with pytest.raises(PassphraseError, match="far more"):
         open_box(greedy)
 
 
 @pytest.mark.parametrize("cost", [(17, 1, 1), (16, 1, 16), (20, 1, 1)])
-def test_a_box_whose_cost_scrypt_does_not_have(cost: tuple[int, int, int]) -> None:
+def test_a_box_with_invalid_scrypt_parameters_is_refused(cost: tuple[int, int, int]) -> None:
     odd = BOX[:5] + struct.pack("BBB", *cost) + BOX[8:]
     with pytest.raises(PassphraseError, match="here"):
         open_box(odd)
@@ -77,7 +77,7 @@ def test_the_strong_cost_is_within_reason() -> None:
     assert open_box(passphrase.seal(b"x", b"s", b"l", STRONG), b"x", b"l") == b"s"
 
 
-def test_no_box_is_locked_with_nothing() -> None:
+def test_an_empty_passphrase_is_refused() -> None:
     with pytest.raises(PassphraseError, match="empty"):
         passphrase.seal(b"", b"secret", b"label", CHEAP)
     with pytest.raises(PassphraseError, match="empty"):
@@ -114,7 +114,7 @@ def test_armour_comes_off_again(data: bytes) -> None:
         armour.armour("THING", b"x" * 9).replace(b"e", b"!", 1).replace(b"h", b"!"),
     ],
 )
-def test_what_is_not_whole_is_refused(text: bytes) -> None:
+def test_incomplete_armour_is_refused(text: bytes) -> None:
     with pytest.raises(ValueError, match="THING"):
         armour.strip_armour("THING", text)
 
@@ -126,7 +126,7 @@ def test_what_is_not_armoured_has_no_label() -> None:
 
 
 @pytest.mark.parametrize("saved", ["\ufeffgeheim", " geheim", "geheim \t", "\ufeff geheim "])
-def test_what_nobody_sees_is_no_part_of_a_passphrase(saved: str) -> None:
+def test_invisible_characters_are_stripped_from_a_passphrase(saved: str) -> None:
     assert passphrase.to_bytes(saved) == b"geheim"
 
 

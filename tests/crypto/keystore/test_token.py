@@ -154,7 +154,7 @@ def test_a_signature_that_is_not_the_certificates_goes_nowhere(hsm: SoftHsm) -> 
 
 
 @pytest.mark.extended
-def test_what_is_there_is_reported(hsm: SoftHsm) -> None:
+def test_discovery_lists_tokens_mechanisms_and_keys(hsm: SoftHsm) -> None:
     hsm.make_ec("0a")
     hsm.make_rsa("0b")
     signs = hsm.token().make_p256("certificate", may=("sign",), key_id=b"\x0c")
@@ -218,7 +218,7 @@ def test_a_key_of_the_wrong_kind_is_refused_at_once(hsm: SoftHsm) -> None:
         TokenOpener.find(token, only_signs)
 
 
-def test_which_token_must_be_said(hsm: SoftHsm) -> None:
+def test_an_unnamed_ambiguous_or_missing_token_is_refused(hsm: SoftHsm) -> None:
     with pytest.raises(UsageError, match=r"label.*serial"):
         Token(TokenAddress(str(hsm.module)), None)
     hsm.init_token(hsm.label)
@@ -228,7 +228,7 @@ def test_which_token_must_be_said(hsm: SoftHsm) -> None:
         Token(TokenAddress(str(hsm.module), "another"), Pin("1")).private_keys()
 
 
-def test_a_module_must_be_one(tmp_path: Path) -> None:
+def test_a_missing_or_invalid_module_file_is_refused(tmp_path: Path) -> None:
     with pytest.raises(TokenError, match="PKCS#11 module"):
         Token(TokenAddress(str(tmp_path / "none.so"), "t"), None).private_keys()
     (tmp_path / "text.so").write_text("not a shared object")
@@ -244,7 +244,9 @@ def test_a_module_that_fails_is_reported(hsm: SoftHsm, faults: Faults) -> None:
     assert len(discovery.look(str(hsm.module)).tokens) == 1, "the other slot is shown all the same"
 
 
-def test_the_modules_of_a_machine(monkeypatch: pytest.MonkeyPatch, hsm: SoftHsm) -> None:
+def test_modules_come_from_known_paths_or_from_the_variable(
+    monkeypatch: pytest.MonkeyPatch, hsm: SoftHsm
+) -> None:
     monkeypatch.setattr(library, "KNOWN_MODULES", (str(hsm.module), "/nowhere.so"))
     assert library.known() == [str(hsm.module)]
     monkeypatch.setenv(library.MODULE_VARIABLE, "/named.so")
@@ -296,7 +298,7 @@ def test_a_locked_token_is_reported(hsm: SoftHsm, faults: Faults) -> None:
         hsm.token().private_keys()
 
 
-def test_a_second_login_is_none(hsm: SoftHsm, faults: Faults) -> None:
+def test_an_existing_login_is_not_an_error(hsm: SoftHsm, faults: Faults) -> None:
     """Another part of the program may have logged in: the module is then, for all of it."""
     faults.once("open", exceptions.UserAlreadyLoggedIn())
     with pytest.raises(TokenKeyUnclear):
@@ -339,7 +341,9 @@ def test_a_token_that_is_unplugged_is_unavailable_until_it_returns(
     assert opens(opener)
 
 
-def test_a_token_is_unplugged_at_any_single_call(hsm: SoftHsm, faults: Faults) -> None:
+def test_an_opener_recovers_from_unplugging_at_any_single_call(
+    hsm: SoftHsm, faults: Faults
+) -> None:
     """Whichever call it happens at: told, or not noticed; and all is well afterwards."""
     opener = TokenOpener.make(hsm.token())
     faults.calls.clear()
@@ -369,7 +373,7 @@ class hsm_reset:  # noqa: N801 - a word in a sentence
 @pytest.mark.parametrize(
     "look", [Token.private_keys, lambda token: token.public_key(b"\x0a")], ids=["keys", "public"]
 )
-def test_a_token_is_unplugged_while_one_looks(
+def test_a_lookup_retries_after_unplugging_and_then_raises_token_away(
     hsm: SoftHsm, faults: Faults, look: Callable[[Token], object]
 ) -> None:
     hsm.make_ec("0a")
@@ -385,7 +389,7 @@ def test_a_token_is_unplugged_while_one_looks(
         token.public_key(b"\x0a")  # there are two, and it can't be told which
 
 
-def test_what_the_token_refuses_is_no_reason_to_wait(hsm: SoftHsm, faults: Faults) -> None:
+def test_a_tokens_refusal_is_raised_without_waiting(hsm: SoftHsm, faults: Faults) -> None:
     opener = TokenOpener.make(hsm.token())
     faults.once("derive_key", exceptions.MechanismInvalid())
     with pytest.raises(TokenError, match="mechanism invalid"):
@@ -500,7 +504,7 @@ def test_a_child_has_an_owner_of_its_own(hsm: SoftHsm) -> None:
 # --- really away ---------------------------------------------------------------------------------
 
 
-def test_a_token_that_is_really_pulled_out_and_put_back(hsm: SoftHsm) -> None:
+def test_a_softhsm_token_works_again_after_it_is_removed_and_put_back(hsm: SoftHsm) -> None:
     """No layer of ours in between: SoftHSM itself misses its token, and finds it again."""
     opener = TokenOpener.make(hsm.token())
     for _ in range(2):

@@ -31,13 +31,13 @@ def point_of(public: ec.EllipticCurvePublicKey) -> bytes:
     return public.public_bytes(Encoding.X962, PublicFormat.UncompressedPoint)
 
 
-def test_the_rfcs_vector_in_software() -> None:
+def test_the_rfcs_vector_passes_in_software() -> None:
     private = ec.derive_private_key(int.from_bytes(member("skRm"), "big"), CURVE)
     peer = ec.EllipticCurvePublicKey.from_encoded_point(CURVE, member("enc"))
     check_vector(private.exchange(ec.ECDH(), peer))
 
 
-def test_the_rfcs_vector_with_its_key_on_a_token(
+def test_the_rfcs_vector_passes_with_its_key_on_a_token(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     token = make_softhsm(tmp_path / "hsm", monkeypatch).token()
@@ -68,7 +68,7 @@ def check_vector(shared: bytes) -> None:
 
 
 @given(st.binary(max_size=300), st.binary(max_size=300))
-def test_it_equals_cryptographys_suite(plaintext: bytes, info: bytes) -> None:
+def test_our_hpke_opens_what_cryptography_seals(plaintext: bytes, info: bytes) -> None:
     private = ec.generate_private_key(CURVE)
     suite = reference.Suite(
         reference.KEM.P256, reference.KDF.HKDF_SHA256, reference.AEAD.AES_256_GCM
@@ -91,6 +91,6 @@ def test_no_point_off_the_curve_gets_to_a_token(point: bytes) -> None:
         hpke.check_point(point)
 
 
-def test_a_point_on_the_curve_does() -> None:
+def test_a_point_on_the_curve_is_accepted() -> None:
     point = keys.public_bytes(Suite.P256, keys.generate(Suite.P256))
     assert hpke.check_point(point) == point

@@ -393,7 +393,7 @@ def test_a_token_is_away_until_it_is_connected(hsm, modules, token):
     assert functions.decrypt(encrypted, token=token) == SECRET
 
 
-def test_no_module_and_several_modules(hsm, modules):
+def test_a_missing_or_ambiguous_module_or_token_is_refused(hsm, modules):
     hsm.make_ec("10")
     modules()
     with pytest.raises(UsageError, match="no PKCS#11 module"):
@@ -406,7 +406,7 @@ def test_no_module_and_several_modules(hsm, modules):
         functions.encrypt(SECRET, "10")
 
 
-def test_no_key_several_keys_and_a_hidden_key(hsm, monkeypatch):
+def test_missing_ambiguous_and_hidden_keys_each_have_their_own_error(hsm, monkeypatch):
     monkeypatch.delenv("CIPHERMQ_PIN")
     hsm.make_ec("10")
     hsm.make_ec("10")

@@ -71,7 +71,9 @@ def test_a_key_gets_the_pin_for_each_use(hsm: SoftHsm) -> None:
         assert steps[-1] == "compared: equal"
 
 
-def test_a_key_need_not_say_that_it_wants_it(hsm: SoftHsm, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_key_that_needs_the_pin_for_each_use_works_without_saying_so(
+    hsm: SoftHsm, monkeypatch: pytest.MonkeyPatch
+) -> None:
     make_demanding(hsm)
     for module in (objects, private_key):
         monkeypatch.setattr(module, "get", lambda _key, _attribute, otherwise: otherwise)
@@ -117,7 +119,7 @@ _SHARED = """
 
 
 @pytest.mark.parametrize("first", ["ours.private_keys()", "theirs().close()"])
-def test_the_program_uses_the_same_module(hsm: SoftHsm, first: str) -> None:
+def test_the_application_can_use_the_same_module_at_the_same_time(hsm: SoftHsm, first: str) -> None:
     hsm.make_ec("0a")
     program = _SHARED.format(words=(str(hsm.module), hsm.label, PIN)) + f"""
     {first}
@@ -136,7 +138,9 @@ def test_the_program_uses_the_same_module(hsm: SoftHsm, first: str) -> None:
     assert_runs(program, hsm)
 
 
-def test_where_no_second_instance_can_be(hsm: SoftHsm, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_without_memfd_a_module_in_use_is_refused(
+    hsm: SoftHsm, monkeypatch: pytest.MonkeyPatch
+) -> None:
     def refuse(_name: str) -> int:
         raise PermissionError
 
@@ -226,7 +230,7 @@ def test_a_private_object_tells_its_public_half_in_either_way() -> None:
     assert objects.of_private_object(nothing | told) == key
 
 
-def test_a_key_without_the_right_names_it(hsm: SoftHsm) -> None:
+def test_a_key_without_a_needed_right_names_the_attribute(hsm: SoftHsm) -> None:
     key = ec.generate_private_key(ec.SECP256R1())
     file = hsm.directory / "key.pem"
     file.write_bytes(
@@ -276,7 +280,7 @@ def test_oaep_is_done_here_where_the_token_lacks_it(
         token.decrypt(b"\x0b", sealed, oaep=True)
 
 
-def test_padding_comes_off() -> None:
+def test_oaep_padding_is_removed_and_damaged_padding_refused() -> None:
     key = rsa.generate_private_key(65537, 1024)
     numbers, sha1 = key.private_numbers(), hashes.SHA1()
     for size in (0, 1, 32, 128 - 42):

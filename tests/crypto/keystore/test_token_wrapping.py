@@ -80,7 +80,7 @@ def test_a_wrapped_secret_opens_with_its_key_alone(hsm: SoftHsm, method: str) ->
     assert wrapped.open(token, PURPOSE, "the file") == SECRET
 
 
-def test_the_method_can_not_be_changed(hsm: SoftHsm) -> None:
+def test_the_method_cannot_be_changed(hsm: SoftHsm) -> None:
     token = hsm.token()
     made = token.make_rsa("k", 2048)
     methods: list[wrapping.Method] = ["rsa-oaep", "rsa-pkcs1-v1.5"]
@@ -136,7 +136,7 @@ def test_pkcs1_is_for_rsa(hsm: SoftHsm) -> None:
     "content",
     [b"", b"\xc1", msgspec.msgpack.encode({"method": "rot13"}), msgspec.msgpack.encode([])],
 )
-def test_what_is_no_wrapped_secret_is_reported(content: bytes) -> None:
+def test_a_malformed_wrapped_secret_is_reported(content: bytes) -> None:
     with pytest.raises(IdentityError, match=r"my\.key.*damaged"):
         wrapping.decode(armour(HSM_WRAPPED, content), "my.key")
     with pytest.raises(IdentityError, match=r"my\.key.*damaged"):
@@ -207,13 +207,15 @@ def test_a_pin_shows_nowhere() -> None:
 
 
 @pytest.mark.parametrize("value", ["", "1" * 65, "12\n34", "\x00"])
-def test_what_is_no_pin(value: str) -> None:
+def test_an_invalid_pin_is_refused_and_not_quoted(value: str) -> None:
     with pytest.raises(PinError) as caught:
         Pin(value)
     assert value not in str(caught.value) or not value
 
 
-def test_where_a_pin_comes_from(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_pin_is_read_from_a_file_or_a_variable(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     file = tmp_path / "pin"
     file.write_text("2718\nnot this\n")
     file.chmod(0o600)
@@ -245,6 +247,6 @@ def test_a_pins_file_is_private_and_text(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("source", ["1234", "env:", "file:", "", "Env:PIN", "file:a\nb"])
-def test_what_is_no_pins_source(source: str) -> None:
+def test_an_invalid_pin_source_is_refused(source: str) -> None:
     with pytest.raises(ConfigError, match="env:NAME"):
         pins.check_source(source, "identity.toml")

@@ -49,7 +49,7 @@ def usages(certificate: x509.Certificate) -> set[x509.ObjectIdentifier]:
 # --- its own key ----------------------------------------------------------------------------------
 
 
-def test_its_key_is_p384_and_its_first_crl_is_number_one(authority: Authority) -> None:
+def test_a_new_ca_has_a_p384_key_and_crl_number_one(authority: Authority) -> None:
     key = authority.certificate.public_key()
     assert isinstance(key, ec.EllipticCurvePublicKey)
     assert key.curve.name == "secp384r1"
@@ -71,7 +71,7 @@ def test_two_cas_are_not_taken_for_one_another(tmp_path: Path) -> None:
 
 
 @pytest.mark.needs("v1")
-def test_one_from_elsewhere_is_adopted(tmp_path: Path) -> None:
+def test_an_existing_ca_can_be_adopted(tmp_path: Path) -> None:
     from ciphermq.v1 import certificates
 
     certificates.make(tmp_path / "certs", ["bob"], hosts=["localhost"], now_ms=NOW_MS)
@@ -92,7 +92,7 @@ def test_one_from_elsewhere_is_adopted(tmp_path: Path) -> None:
 
 
 @pytest.mark.needs("v1")
-def test_what_is_no_ca_is_not_adopted(tmp_path: Path) -> None:
+def test_adoption_refuses_a_wrong_key_or_a_certificate_that_is_not_a_cas(tmp_path: Path) -> None:
     from ciphermq.v1 import certificates
 
     certificates.make(tmp_path / "certs", [], hosts=["localhost"], now_ms=NOW_MS)
@@ -106,7 +106,7 @@ def test_what_is_no_ca_is_not_adopted(tmp_path: Path) -> None:
     assert not home.exists()
 
 
-def test_its_files_are_private(authority: Authority) -> None:
+def test_the_cas_key_and_directories_are_private(authority: Authority) -> None:
     modes = {
         path.name: stat.S_IMODE(path.stat().st_mode)
         for path in [authority.path, *authority.path.iterdir()]
@@ -155,7 +155,7 @@ def test_the_passphrase_is_strong_by_default(tmp_path: Path) -> None:
     assert box.startswith(b"CMQP" + bytes([1, 17, 8, 1]))  # version, log2 n, r, p
 
 
-def test_a_damaged_wrapped_password(tmp_path: Path) -> None:
+def test_a_damaged_wrapped_password_points_to_the_backup(tmp_path: Path) -> None:
     path = tmp_path / "ca"
     Authority.create(path, passphrase="secret", now_ms=NOW_MS, cost=passphrase.CHEAP)
     (path / "ca.pass").write_text("hello")
@@ -163,7 +163,7 @@ def test_a_damaged_wrapped_password(tmp_path: Path) -> None:
         Authority.open(path, "secret")
 
 
-def test_no_ca_there(tmp_path: Path) -> None:
+def test_a_missing_or_unreadable_ca_is_reported(tmp_path: Path) -> None:
     with pytest.raises(AuthorityError, match="`ciphermq init`"):
         CaDirectory(tmp_path)
     (tmp_path / "ca.crt").write_text("nonsense")
@@ -171,20 +171,20 @@ def test_no_ca_there(tmp_path: Path) -> None:
         CaDirectory(tmp_path)
 
 
-def test_the_key_of_another_ca(tmp_path: Path, authority: Authority) -> None:
+def test_the_key_of_another_ca_is_refused(tmp_path: Path, authority: Authority) -> None:
     other = Authority.create(tmp_path / "other", passphrase=None, now_ms=NOW_MS)
     (authority.path / "ca.key").write_bytes((other.path / "ca.key").read_bytes())
     with pytest.raises(AuthorityError, match="key of"):
         Authority.open(authority.path, None)
 
 
-def test_a_key_that_others_may_read(authority: Authority) -> None:
+def test_a_key_that_others_may_read_is_refused(authority: Authority) -> None:
     (authority.path / "ca.key").chmod(0o644)
     with pytest.raises(IdentityError, match=r"mode 0644.*chmod 600"):
         Authority.open(authority.path, None)
 
 
-def test_a_broker_can_look_whether_a_ca_s_key_is_beneath_it(
+def test_a_broker_can_look_whether_a_cas_key_is_beneath_it(
     tmp_path: Path, authority: Authority
 ) -> None:
     assert key_beneath(tmp_path) == authority.path / "ca.key"
@@ -195,7 +195,7 @@ def test_a_broker_can_look_whether_a_ca_s_key_is_beneath_it(
 # --- clients --------------------------------------------------------------------------------------
 
 
-def test_a_client_s_certificate_to_the_letter(authority: Authority) -> None:
+def test_a_client_certificate_has_the_exact_names_usages_and_dates(authority: Authority) -> None:
     key = public_key()
     made = authority.issue_client("alice", key, now_ms=NOW_MS)
     assert made.public_key() == key
@@ -211,7 +211,7 @@ def test_a_client_s_certificate_to_the_letter(authority: Authority) -> None:
     assert made.not_valid_before_utc.timestamp() * 1000 == NOW_MS - skew_ms
 
 
-def test_what_it_issues_is_trusted_and_kept(authority: Authority) -> None:
+def test_an_issued_certificate_is_trusted_and_recorded(authority: Authority) -> None:
     made = authority.issue_client("alice", public_key(), now_ms=NOW_MS)
     judge = ChainVerifier([odd.der(authority.certificate)], authority.revocation_list().der)
     assert judge.check_signer([odd.der(made)], NOW_MS, NOW_MS).client_id == "alice"
@@ -223,13 +223,13 @@ def test_what_it_issues_is_trusted_and_kept(authority: Authority) -> None:
 
 
 @pytest.mark.parametrize("name", ["dead.alice", "..", "a b", "x" * 65, ""])
-def test_names_it_does_not_issue(authority: Authority, name: str) -> None:
+def test_no_certificate_is_issued_for_an_invalid_name(authority: Authority, name: str) -> None:
     with pytest.raises(UsageError):
         authority.issue_client(name, public_key(), now_ms=NOW_MS)
     assert authority.issued() == []
 
 
-def test_a_second_key_can_t_take_over_a_name(authority: Authority) -> None:
+def test_a_second_key_cannot_take_over_a_name(authority: Authority) -> None:
     first, second = public_key(), public_key()
     authority.issue_client("alice", first, now_ms=NOW_MS)
     with pytest.raises(AuthorityError, match=r"'alice'.*--replace"):
@@ -251,7 +251,7 @@ def test_a_name_is_free_again_when_its_certificate_is_revoked(authority: Authori
     authority.issue_client("alice", public_key(), now_ms=NOW_MS)
 
 
-def test_a_ca_takes_nobody_s_place(authority: Authority) -> None:
+def test_a_new_ca_does_not_overwrite_an_existing_one(authority: Authority) -> None:
     with pytest.raises(FileExistsError):
         Authority.create(authority.path, passphrase=None, now_ms=NOW_MS)
     assert Authority.open(authority.path, None).certificate == authority.certificate
@@ -290,21 +290,21 @@ def test_a_request_is_signed_for_its_name_and_key_only(authority: Authority) -> 
     assert alternative.get_values_for_type(x509.DNSName) == []
 
 
-def test_a_request_without_proof_that_its_maker_has_the_key(authority: Authority) -> None:
+def test_a_request_without_proof_of_possession_is_refused(authority: Authority) -> None:
     honest = odd.request("alice").public_bytes(serialization.Encoding.DER)
     tampered = load_request(honest.replace(b"alice", b"mitch"))
     with pytest.raises(CertificateError, match="signed"):
         authority.sign_request(tampered, now_ms=NOW_MS)
 
 
-def test_a_request_for_a_name_that_has_another_key(authority: Authority) -> None:
+def test_a_request_for_a_name_that_has_another_key_needs_replace(authority: Authority) -> None:
     authority.sign_request(odd.request("alice"), now_ms=NOW_MS)
     with pytest.raises(AuthorityError, match="another key"):
         authority.sign_request(odd.request("alice"), now_ms=NOW_MS)
     authority.sign_request(odd.request("alice"), now_ms=NOW_MS, replace=True)
 
 
-def test_requests_for_what_is_never_issued(authority: Authority) -> None:
+def test_a_request_with_an_invalid_name_or_key_type_is_refused(authority: Authority) -> None:
     with pytest.raises(CertificateError, match="CN"):
         authority.sign_request(odd.request(odd.subject("a", "b")), now_ms=NOW_MS)
     with pytest.raises(CertificateError, match="client id"):
@@ -316,7 +316,7 @@ def test_requests_for_what_is_never_issued(authority: Authority) -> None:
 
 
 @pytest.mark.parametrize("data", [b"", b"\x30\x00", b"-----BEGIN CERTIFICATE REQUEST-----\n"])
-def test_what_is_no_request(data: bytes) -> None:
+def test_a_malformed_request_is_refused(data: bytes) -> None:
     with pytest.raises(CertificateError, match="request"):
         load_request(data)
 
@@ -324,7 +324,7 @@ def test_what_is_no_request(data: bytes) -> None:
 # --- brokers --------------------------------------------------------------------------------------
 
 
-def test_a_broker_s_certificate_is_for_servers_only_and_for_its_hosts(authority: Authority) -> None:
+def test_a_brokers_certificate_is_for_servers_only_and_for_its_hosts(authority: Authority) -> None:
     hosts = ["queue.example.org", "*.example.org", "10.0.0.5", "[::1]", "localhost.", "10.0.0.5"]
     made = authority.issue_server(hosts, public_key(), now_ms=NOW_MS)
     assert usages(made) == {ExtendedKeyUsageOID.SERVER_AUTH}
@@ -346,12 +346,12 @@ def test_a_broker_s_certificate_is_for_servers_only_and_for_its_hosts(authority:
 @pytest.mark.parametrize(
     "host", ["", "a b", "host:7443", "-x", "bücher.example", "x" * 256, "a..b"]
 )
-def test_what_is_no_host(authority: Authority, host: str) -> None:
+def test_an_invalid_host_name_is_refused(authority: Authority, host: str) -> None:
     with pytest.raises(UsageError, match="host name"):
         authority.issue_server([host], public_key(), now_ms=NOW_MS)
 
 
-def test_a_broker_without_hosts(authority: Authority) -> None:
+def test_a_broker_certificate_needs_at_least_one_host(authority: Authority) -> None:
     with pytest.raises(UsageError, match="one host"):
         authority.issue_server([], public_key(), now_ms=NOW_MS)
 
@@ -411,7 +411,7 @@ def test_a_lost_crl_is_not_replaced_by_one_that_forgets(authority: Authority) ->
         authority.issue_crl(now_ms=NOW_MS)
 
 
-def test_openssl_believes_all_of_it(authority: Authority) -> None:
+def test_openssl_loads_the_ca_and_its_crl_with_strict_flags(authority: Authority) -> None:
     """With the strictest checks that OpenSSL has, as newer Pythons use by default."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.verify_flags |= ssl.VERIFY_X509_STRICT | ssl.VERIFY_CRL_CHECK_LEAF

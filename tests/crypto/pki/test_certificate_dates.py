@@ -26,7 +26,7 @@ def test_a_certificate_is_warned_about_for_thirty_days() -> None:
     assert warning(-9) == "the certificate expired on 2027-01-15 08:00 UTC"
 
 
-def test_one_for_a_day_is_warned_about_in_its_last_hours() -> None:
+def test_a_one_day_certificate_is_warned_about_in_its_last_hours() -> None:
     """A program renews it when a third is left: until then there is nothing to say."""
     certificate = odd.certificate(odd.authority(), start_ms=NOW_MS - DAY_MS, end_ms=NOW_MS)
     hour_ms = DAY_MS // 24
@@ -35,6 +35,6 @@ def test_one_for_a_day_is_warned_about_in_its_last_hours() -> None:
 
 
 @given(st.integers(0, 253_402_300_799_999))
-def test_every_moment_goes_there_and_back(ms: int) -> None:
+def test_a_time_survives_conversion_to_the_second(ms: int) -> None:
     assert dates.to_ms(dates.from_ms(ms)) == ms // 1000 * 1000
     assert dates.to_text(ms).endswith(" UTC")

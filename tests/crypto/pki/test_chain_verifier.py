@@ -62,14 +62,14 @@ def test_every_usual_curve_is_taken(curve: ec.EllipticCurve) -> None:
     assert check(odd.der(odd.certificate(ISSUER, public_key=key.public_key()))) == "alice"
 
 
-def test_the_second_time_gives_the_same() -> None:
+def test_a_verified_signer_is_cached() -> None:
     judge = verifier()
     assert judge.check_signer([ALICE], NOW_MS, NOW_MS) is judge.check_signer(
         [ALICE], NOW_MS + 5, NOW_MS + 5
     )
 
 
-def test_what_is_remembered_has_a_bound(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_cache_of_signers_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("ciphermq.crypto.pki.verify.MAX_SIGNERS", 2)
     judge = verifier()
     ders = [odd.der(odd.certificate(ISSUER)) for _ in range(4)]
@@ -81,19 +81,19 @@ def test_what_is_remembered_has_a_bound(monkeypatch: pytest.MonkeyPatch) -> None
 # --- the chain ------------------------------------------------------------------------------------
 
 
-def test_a_certificate_of_another_ca() -> None:
+def test_a_certificate_of_another_ca_is_refused() -> None:
     with pytest.raises(UntrustedSender, match=r"'alice'.*our CA"):
         check(odd.der(odd.certificate(odd.authority(name="ours"))))
 
 
-def test_a_self_signed_certificate() -> None:
+def test_a_self_signed_certificate_is_refused() -> None:
     key = odd.key()
     own = odd.authority(name="alice", with_key=key, extensions=())
     with pytest.raises(UntrustedSender):
         check(odd.der(odd.certificate(own)))
 
 
-def test_a_client_can_t_issue_for_others() -> None:
+def test_a_client_cannot_issue_for_others() -> None:
     alice = profiles.Issuer(x509.load_der_x509_certificate(ALICE), KEY)
     forged = odd.der(odd.certificate(alice, "bob", uris=None))
     with pytest.raises(UntrustedSender, match=r"'bob'.*our CA"):
@@ -108,7 +108,7 @@ def test_nothing_travels_beside_the_one_certificate(chain: list[bytes]) -> None:
         verifier().check_signer(chain, NOW_MS, NOW_MS)
 
 
-def test_a_certificate_beyond_the_limit() -> None:
+def test_an_oversized_certificate_is_refused() -> None:
     with pytest.raises(UntrustedSender, match="4096"):
         check(ALICE.ljust(5000))
 
@@ -122,12 +122,12 @@ def test_any_changed_byte_is_refused(at: int, flip: int) -> None:
 
 
 @given(st.binary(max_size=600))
-def test_no_bytes_do_anything_else_than_be_refused(data: bytes) -> None:
+def test_random_bytes_are_refused(data: bytes) -> None:
     with pytest.raises(UntrustedSender):
         check(data)
 
 
-def test_a_name_of_a_type_that_there_is_not() -> None:
+def test_a_name_with_an_invalid_string_type_is_refused() -> None:
     """What `cryptography` raises for it differs by version; a receiver must go on."""
     common_name = bytes.fromhex("0603550403")  # its identifier; then comes the type of the text
     assert ALICE.count(common_name + b"\x0c") == 2
@@ -135,13 +135,13 @@ def test_a_name_of_a_type_that_there_is_not() -> None:
         check(ALICE.replace(common_name + b"\x0c", common_name + b"\x19"))
 
 
-def test_a_critical_extension_that_nobody_knows() -> None:
+def test_an_unknown_critical_extension_is_refused() -> None:
     unknown = x509.UnrecognizedExtension(x509.ObjectIdentifier("1.2.3.4"), b"\x05\x00")
     with pytest.raises(UntrustedSender, match="critical"):
         check(odd.der(odd.certificate(ISSUER, extensions=[(unknown, True)])))
 
 
-def test_a_key_that_may_not_make_signatures() -> None:
+def test_a_key_that_may_not_make_signatures_is_refused() -> None:
     usage = x509.KeyUsage(
         digital_signature=False,
         key_agreement=True,
@@ -157,7 +157,7 @@ def test_a_key_that_may_not_make_signatures() -> None:
         check(odd.der(odd.certificate(ISSUER, extensions=[(usage, True)])))
 
 
-def test_a_key_that_is_not_for_ecdsa() -> None:
+def test_a_key_that_is_not_for_ecdsa_is_refused() -> None:
     key = rsa.generate_private_key(65537, 2048).public_key()
     with pytest.raises(UntrustedSender, match=r"P-256.*P-384.*P-521"):
         check(odd.der(odd.certificate(ISSUER, public_key=key)))
@@ -166,7 +166,7 @@ def test_a_key_that_is_not_for_ecdsa() -> None:
 # --- what it may do, and who it is ----------------------------------------------------------------
 
 
-def test_a_certificate_for_tls_alone_can_t_sign() -> None:
+def test_a_certificate_for_tls_alone_cannot_sign() -> None:
     tls_only = odd.certificate(ISSUER, usages=[ExtendedKeyUsageOID.CLIENT_AUTH])
     with pytest.raises(SenderMayNotSign, match="'alice'"):
         check(odd.der(tls_only))
@@ -182,7 +182,7 @@ def test_a_certificate_for_tls_alone_can_t_sign() -> None:
     ],
     ids=["server", "no usage", "two names", "two minds"],
 )
-def test_who_is_no_client_is_no_sender(changes: dict[str, object]) -> None:
+def test_a_certificate_that_is_not_a_clients_cannot_sign(changes: dict[str, object]) -> None:
     with pytest.raises(UntrustedSender):
         check(odd.der(odd.certificate(ISSUER, **changes)))  # type: ignore[arg-type]
 
@@ -190,7 +190,7 @@ def test_who_is_no_client_is_no_sender(changes: dict[str, object]) -> None:
 # --- dates ----------------------------------------------------------------------------------------
 
 
-def test_it_counts_when_it_was_valid_as_it_signed() -> None:
+def test_a_certificate_must_be_valid_at_the_time_of_signing() -> None:
     der = odd.der(odd.certificate(ISSUER, start_ms=NOW_MS - 9 * DAY_MS, end_ms=NOW_MS - DAY_MS))
     early = odd.authority(name="ours", start_ms=NOW_MS - 99 * DAY_MS, with_key=ISSUER.key)
     judge = ChainVerifier([odd.der(early.certificate)], CRL)
@@ -236,7 +236,7 @@ def test_any_time_a_header_can_hold_is_judged(at_ms: int) -> None:
 # --- revocation -----------------------------------------------------------------------------------
 
 
-def test_a_revoked_certificate_whatever_its_holder_dates_it() -> None:
+def test_a_revoked_certificate_is_refused_at_any_signing_time() -> None:
     info = verifier().check_signer([ALICE], NOW_MS, NOW_MS)
     judge = verifier(odd.crl(ISSUER, number=2, revoked=[info.serial]))
     for at_ms in (NOW_MS - SKEW_MS, NOW_MS, NOW_MS + DAY_MS):
@@ -279,7 +279,7 @@ def test_a_clock_before_the_crl_stops_the_receiver() -> None:
         check(ALICE, now_ms=NOW_MS - DAY_MS)
 
 
-def test_two_cas_each_with_its_crl() -> None:
+def test_each_of_two_cas_needs_its_own_crl() -> None:
     second = odd.authority(name="the next one")
     bob = odd.der(odd.certificate(second, "bob", uris=None))
     ders = [odd.der(ISSUER.certificate), odd.der(second.certificate)]
@@ -295,24 +295,24 @@ def test_two_cas_each_with_its_crl() -> None:
 # --- CAs ------------------------------------------------------------------------------------------
 
 
-def test_no_ca_at_all() -> None:
+def test_a_verifier_needs_at_least_one_ca() -> None:
     with pytest.raises(CertificateError, match=r"ca\.crt"):
         ChainVerifier([])
 
 
 @pytest.mark.parametrize("der", [ALICE, b"nonsense"])
-def test_what_is_no_ca(der: bytes) -> None:
+def test_an_invalid_ca_certificate_is_refused(der: bytes) -> None:
     with pytest.raises(CertificateError):
         ChainVerifier([der])
 
 
-def test_a_ca_as_1x_made_them_is_one() -> None:
+def test_a_ca_made_by_1x_is_accepted() -> None:
     bare = odd.authority(extensions=[(x509.BasicConstraints(ca=True, path_length=None), False)])
     judge = ChainVerifier([odd.der(bare.certificate)], odd.crl(bare))
     assert judge.check_signer([odd.der(odd.certificate(bare))], NOW_MS, NOW_MS)
 
 
-def test_a_ca_whose_key_may_not_certify() -> None:
+def test_a_ca_whose_key_may_not_certify_vouches_for_nobody() -> None:
     usage = x509.KeyUsage(
         digital_signature=True,
         key_cert_sign=False,

@@ -29,7 +29,7 @@ def test_what_the_ca_issues_names_its_client(issuer: Issuer) -> None:
     assert names.may_sign(made)
 
 
-def test_other_attributes_and_addresses_are_no_matter(issuer: Issuer) -> None:
+def test_other_attributes_and_uris_are_ignored(issuer: Issuer) -> None:
     subject = odd.subject("alice", organisation="Acme")
     made = odd.certificate(issuer, subject, uris=["https://acme.example", "ciphermq:alice"])
     assert names.client_id_of(made) == "alice"
@@ -51,7 +51,9 @@ def test_the_alternative_name_may_be_missing(issuer: Issuer) -> None:
         (odd.subject("alice/../bob"), "client id"),
     ],
 )
-def test_a_name_that_is_no_client_id(issuer: Issuer, subject: x509.Name, sentence: str) -> None:
+def test_a_name_that_is_not_a_client_id_is_refused(
+    issuer: Issuer, subject: x509.Name, sentence: str
+) -> None:
     with pytest.raises(CertificateError, match=sentence):
         names.client_id_of(odd.certificate(issuer, subject, uris=None))
 
@@ -77,7 +79,7 @@ def test_whoever_names_the_server_is_no_client(issuer: Issuer) -> None:
 
 
 @pytest.mark.parametrize("uris", [["ciphermq:bob"], ["ciphermq:alice", "CIPHERMQ:bob"]])
-def test_an_alternative_name_of_somebody_else(issuer: Issuer, uris: list[str]) -> None:
+def test_an_alternative_name_of_another_client_is_refused(issuer: Issuer, uris: list[str]) -> None:
     with pytest.raises(CertificateError, match="agree"):
         names.client_id_of(odd.certificate(issuer, uris=uris))
 
@@ -91,14 +93,14 @@ def test_an_alternative_name_of_somebody_else(issuer: Issuer, uris: list[str]) -
         (None, "names no usage"),
     ],
 )
-def test_a_certificate_that_is_no_client_s(
+def test_a_certificate_without_client_usage_is_refused(
     issuer: Issuer, usages: list[x509.ObjectIdentifier] | None, sentence: str
 ) -> None:
     with pytest.raises(CertificateError, match=sentence):
         names.client_id_of(odd.certificate(issuer, usages=usages))
 
 
-def test_one_for_both_sides_is_a_client_s(issuer: Issuer) -> None:
+def test_a_certificate_with_server_and_client_usage_names_a_client(issuer: Issuer) -> None:
     """As Vault and step-ca issue it by default."""
     both = [ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH]
     assert names.client_id_of(odd.certificate(issuer, usages=both, uris=None)) == "alice"
@@ -114,7 +116,7 @@ def test_one_for_both_sides_is_a_client_s(issuer: Issuer) -> None:
         (None, [x509.DNSName("billing.example.org")], "billing.example.org"),
     ],
 )
-def test_names_that_other_cas_give(
+def test_names_from_other_cas_become_valid_client_ids(
     issuer: Issuer, subject: str | None, others: list[x509.GeneralName], client: str
 ) -> None:
     alternatives = (x509.SubjectAlternativeName(others), False)
@@ -148,7 +150,7 @@ def test_a_ca_is_no_client(issuer: Issuer) -> None:
         names.client_id_of(odd.certificate(issuer, extensions=[constraints]))
 
 
-def test_a_broker_s_certificate_could_not_be_a_client_s_name(issuer: Issuer) -> None:
+def test_a_brokers_certificate_could_not_be_a_clients_name(issuer: Issuer) -> None:
     made = profiles.server_certificate(
         issuer, ["localhost"], odd.key().public_key(), odd.NOW_MS, 1000
     )
@@ -157,13 +159,13 @@ def test_a_broker_s_certificate_could_not_be_a_client_s_name(issuer: Issuer) -> 
 
 
 @pytest.mark.parametrize("data", [b"", b"\x30\x03\x02\x01\x01", b"alice"])
-def test_what_is_no_certificate_at_all(data: bytes) -> None:
+def test_bytes_that_are_not_a_certificate_are_refused(data: bytes) -> None:
     with pytest.raises(CertificateError, match="not a certificate"):
         names.client_id_of(data)
 
 
 @pytest.mark.parametrize("name", [".", "..", "...", "", "dead.x", "a/b", "a" * 65])
-def test_names_that_are_never_issued(name: str) -> None:
+def test_a_name_that_cannot_be_issued_is_a_usage_error(name: str) -> None:
     with pytest.raises(UsageError, match="client id"):
         names.check_issuable(name)
 

@@ -32,23 +32,23 @@ def test_a_crl_says_its_number_its_dates_and_who_is_on_it() -> None:
     assert crl.der == GOOD
 
 
-def test_it_is_found_which_of_several_cas_signed_it() -> None:
+def test_a_crls_issuer_is_found_among_several_cas() -> None:
     other = odd.authority()
     crl = RevocationList(GOOD, [other.certificate, ISSUER.certificate])
     assert crl.issuer == ISSUER.certificate
 
 
-def test_a_crl_of_another_ca() -> None:
+def test_a_crl_of_another_ca_is_refused() -> None:
     with pytest.raises(RevocationListStale, match="our CA"):
         read(odd.crl(odd.authority(name="elsewhere")))
 
 
-def test_a_crl_in_our_ca_s_name_that_it_did_not_sign() -> None:
+def test_a_forged_crl_in_our_cas_name_is_refused() -> None:
     with pytest.raises(RevocationListStale, match="our CA"):
         read(odd.crl(ISSUER, signed_by=odd.key()))
 
 
-def test_a_crl_without_a_number() -> None:
+def test_a_crl_without_a_number_is_refused() -> None:
     with pytest.raises(RevocationListStale, match="number"):
         read(odd.crl(ISSUER, number=None))
 
@@ -69,12 +69,12 @@ def test_a_crl_without_a_number() -> None:
     ],
     ids=["delta", "part"],
 )
-def test_a_crl_that_is_not_the_whole(extension: x509.ExtensionType) -> None:
+def test_a_partial_crl_is_refused(extension: x509.ExtensionType) -> None:
     with pytest.raises(RevocationListStale, match="restriction"):
         read(odd.crl(ISSUER, extensions=[(extension, True)]))
 
 
-def test_a_crl_of_all_but_cas_for_those_that_name_its_address() -> None:
+def test_a_crl_with_a_distribution_point_covers_only_certificates_that_name_it() -> None:
     """As step-ca issues it."""
     address = x509.UniformResourceIdentifier("https://ca.example/1.0/crl")
     scope = x509.IssuingDistributionPoint([address], None, True, False, None, False, False)
@@ -87,7 +87,7 @@ def test_a_crl_of_all_but_cas_for_those_that_name_its_address() -> None:
         verifier.check_signer([odd.der(odd.certificate(ISSUER))], NOW_MS, NOW_MS)
 
 
-def test_a_crl_beyond_the_limit() -> None:
+def test_an_oversized_crl_is_refused() -> None:
     with pytest.raises(RevocationListStale, match="bytes"):
         read(GOOD.ljust(limits.MAX_CRL + 1))
 
@@ -101,7 +101,7 @@ def test_any_changed_byte_is_refused(at: int, flip: int) -> None:
 
 
 @given(st.binary(max_size=300))
-def test_no_bytes_do_anything_else_than_be_refused(data: bytes) -> None:
+def test_random_bytes_are_refused(data: bytes) -> None:
     with pytest.raises(RevocationListStale):
         read(data)
 

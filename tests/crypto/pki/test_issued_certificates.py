@@ -79,7 +79,9 @@ def test_the_index_is_only_a_cache(authority: Authority, harm: Callable[[Path], 
     issue(Authority.open(authority.path, None), "c4")
 
 
-def test_what_an_older_release_has_issued_meanwhile(authority: Authority, tmp_path: Path) -> None:
+def test_certificates_that_an_older_release_issued_without_the_index_are_found(
+    authority: Authority, tmp_path: Path
+) -> None:
     """It writes no index."""
     first = issue(authority, "c0")
     shutil.copytree(authority.path, tmp_path / "older")

@@ -32,7 +32,7 @@ def serials(authority: Authority, *words: str, unknown: bool = False) -> list[in
 # --- what is meant --------------------------------------------------------------------------------
 
 
-def test_a_name_means_all_its_certificates_and_no_other_s(authority: Authority) -> None:
+def test_a_name_means_all_its_certificates_and_no_others(authority: Authority) -> None:
     first, second = issue(authority, "alice"), issue(authority, "alice")
     issue(authority, "alice2")
     authority.issue_server(["alice"], odd.key().public_key(), now_ms=NOW_MS)
@@ -68,7 +68,7 @@ def test_what_is_named_twice_is_meant_once(authority: Authority) -> None:
 
 
 @pytest.mark.parametrize("word", ["bob", "beef", "alice.crt", "", "x" * 5000, "a\0b", "CA", "0x"])
-def test_a_word_that_means_nothing(authority: Authority, word: str) -> None:
+def test_an_unknown_name_is_refused_with_the_list_command(authority: Authority, word: str) -> None:
     issue(authority, "alice")
     with pytest.raises(AuthorityError, match="ciphermq ca list"):
         revoke.find(authority, ["alice", word])
@@ -81,7 +81,9 @@ def test_the_server_is_no_client(authority: Authority) -> None:
     assert serials(authority, f"{made.serial_number:x}") == [made.serial_number]
 
 
-def test_files_of_others_and_of_nobody(authority: Authority, tmp_path: Path) -> None:
+def test_a_foreign_file_or_the_cas_own_certificate_cannot_be_revoked(
+    authority: Authority, tmp_path: Path
+) -> None:
     other = Authority.create(tmp_path / "other", passphrase=None, now_ms=NOW_MS)
     file = tmp_path / "file"
     file.write_bytes(issue(other, "alice").public_bytes(serialization.Encoding.PEM))
@@ -136,7 +138,7 @@ def test_the_reason_and_the_day_stay_as_they_were_first(authority: Authority) ->
     assert (found["bob"].revoked_ms, found["bob"].reason) == (later_ms, "cessationOfOperation")
 
 
-def test_reasons_there_are_and_are_not() -> None:
+def test_only_supported_revocation_reasons_are_accepted() -> None:
     assert revoke.reason_named("SUPERSEDED") is x509.ReasonFlags.superseded
     for name in ("certificateHold", "removeFromCRL", "cACompromise", ""):
         with pytest.raises(UsageError, match="unspecified, keyCompromise"):

@@ -51,7 +51,7 @@ def _connect(client: ssl.SSLContext, server: ssl.SSLContext, name: str = "databa
             continue
 
 
-def test_a_companys_ca_without_key_usage_and_identifiers(tmp_path: Path) -> None:
+def test_a_companys_ca_without_key_usage_and_identifiers_is_usable(tmp_path: Path) -> None:
     issuer = authority(**_DATES)
     trusted = tmp_path / "ca.crt"
     trusted.write_bytes(issuer.certificate.public_bytes(Encoding.PEM))

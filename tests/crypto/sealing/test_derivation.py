@@ -54,14 +54,14 @@ def test_what_is_signed_is_the_documented_one() -> None:
 
 
 @pytest.mark.parametrize("test", WYCHEPROOF["hkdf"]["tests"], ids=lambda test: str(test["tcId"]))
-def test_hkdf(test: dict[str, str]) -> None:
+def test_hkdf_matches_the_published_vectors(test: dict[str, str]) -> None:
     info, size = bytes.fromhex(test["info"]), int(test["size"])
     found = HKDF(algorithm=hashes.SHA256(), length=size, salt=None, info=info)
     assert found.derive(bytes.fromhex(test["ikm"])).hex() == test["okm"]
 
 
 @pytest.mark.parametrize("test", WYCHEPROOF["aes_gcm"]["tests"], ids=lambda test: str(test["tcId"]))
-def test_aes_gcm(test: dict[str, str]) -> None:
+def test_aes_gcm_matches_the_published_vectors(test: dict[str, str]) -> None:
     cipher, nonce = AESGCM(bytes.fromhex(test["key"])), bytes.fromhex(test["iv"])
     plaintext, sealed = bytes.fromhex(test["msg"]), bytes.fromhex(test["ct"] + test["tag"])
     assert cipher.encrypt(nonce, plaintext, b"") == sealed

@@ -130,7 +130,7 @@ def test_sealing_twice_shares_nothing(alice: Party, bob: Party) -> None:
     assert bytes(first.body) != bytes(second.body)
 
 
-def test_the_full_batch_and_not_one_byte_more(
+def test_the_largest_batch_is_sealed_and_one_byte_more_is_refused(
     alice: Party, bob: Party, verifier: ChainVerifier
 ) -> None:
     most = limits.MAX_PLAINTEXT - 3 - 16

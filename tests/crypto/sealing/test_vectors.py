@@ -85,14 +85,14 @@ def messages_of(batch: Vector) -> list[OutgoingMessage]:
 
 
 @pytest.mark.parametrize("name", VECTORS["clients"])
-def test_keys(name: str) -> None:
+def test_public_keys_and_key_ids_match_the_vectors(name: str) -> None:
     client, opener = VECTORS["clients"][name], opener_of(name)
     assert opener.public_key.hex() == client["public_key"]
     assert opener.key_id.hex() == client["key_id"]
 
 
 @pytest.mark.parametrize("batch", BATCHES)
-def test_sealing(batch: Vector) -> None:
+def test_each_step_of_sealing_matches_the_vectors(batch: Vector) -> None:
     """Every step, from the messages to the last byte."""
     plaintext = Body.of(messages_of(batch)).data
     assert plaintext.hex() == batch["plaintext"]
@@ -114,7 +114,7 @@ def test_sealing(batch: Vector) -> None:
 
 
 @pytest.mark.parametrize("batch", BATCHES)
-def test_opening(batch: Vector) -> None:
+def test_each_valid_vector_opens_to_its_messages(batch: Vector) -> None:
     sealed = bytes.fromhex(batch["sealed"])
     for name in batch["receivers"]:
         opened = open_batch(
@@ -153,7 +153,7 @@ def test_each_wrap_holds_the_session_key(batch: Vector) -> None:
 
 
 @pytest.mark.parametrize("batch", REFUSED)
-def test_refusing(batch: Vector) -> None:
+def test_each_invalid_vector_is_refused_with_its_own_error(batch: Vector) -> None:
     with pytest.raises(CLASSES[batch["error"]]) as caught:
         open_batch(
             bytes.fromhex(batch["sealed"]),

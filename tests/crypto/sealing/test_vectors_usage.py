@@ -37,7 +37,7 @@ def test_no_vector_has_the_former_usage(path: Path) -> None:
     assert FORMER_DER not in path.read_text(encoding="utf-8")
 
 
-def test_former_batches() -> None:
+def test_batches_with_the_former_usage_open_or_fail_as_before() -> None:
     vectors, checking = former("batches.json")
 
     def plaintext(batch: dict[str, Any], receiver: str) -> str:
@@ -57,7 +57,7 @@ def test_former_batches() -> None:
         assert caught.value.code == batch["error"], batch["name"]
 
 
-def test_former_key_records() -> None:
+def test_key_records_with_the_former_usage_verify_or_fail_as_before() -> None:
     vectors, checking = former("key_records.json")
     for each in vectors["accepted"]:
         record = bytes.fromhex(each["record"])
