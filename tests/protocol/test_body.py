@@ -71,7 +71,7 @@ def test_any_messages_survive(given_messages: list[OutgoingMessage]) -> None:
 
 
 @given(st.lists(messages, min_size=1, max_size=10))
-def test_there_is_one_way_to_write_them(given_messages: list[OutgoingMessage]) -> None:
+def test_messages_have_exactly_one_encoding(given_messages: list[OutgoingMessage]) -> None:
     data = Body.of(given_messages).data
     again = [
         OutgoingMessage(
@@ -112,7 +112,7 @@ def test_every_truncation_is_refused() -> None:
         body.decode(data + b"\0")
 
 
-def test_payloads_alone_have_a_short_way() -> None:
+def test_of_payloads_gives_the_same_bytes_as_the_general_encoder() -> None:
     payloads = [b"one", b"", b"three"]
     short = Body.of_payloads(payloads, 7)
     assert short.data == Body.of([OutgoingMessage(p, sent_ms=7) for p in payloads]).data
@@ -127,7 +127,7 @@ def test_a_kept_body_is_taken_back_and_nothing_else() -> None:
         Body(kept.data[:-1])
 
 
-def test_an_index_is_an_index() -> None:
+def test_an_index_out_of_range_raises_index_error() -> None:
     found = body.decode(Body.of_payloads([b"one", b"two"], 0).data)
     for index in (2, -1, -2, 1024):
         with pytest.raises(IndexError):
@@ -180,7 +180,7 @@ def test_headers_are_bounded() -> None:
 
 
 @pytest.mark.parametrize("sent_ms", [-1, MAX_TIME_MS + 1])
-def test_sent_times_are_times(sent_ms: int) -> None:
+def test_an_invalid_sent_time_is_refused(sent_ms: int) -> None:
     with pytest.raises(UsageError, match="sent time"):
         Body.of([OutgoingMessage(b"", sent_ms=sent_ms)])
 
@@ -264,6 +264,6 @@ def test_a_crl_that_does_not_fit_stays_out() -> None:
     assert Body.of([mebibyte]).with_crl(bytes(MAX_FORWARDED_CRL)) is not None
 
 
-def test_a_header_of_that_name_that_holds_no_crl_is_the_application_s() -> None:
+def test_a_header_of_that_name_that_holds_no_crl_is_the_applications() -> None:
     (message,) = decode(Body.of([OutgoingMessage(b"", {CRL_HEADER: "no base64"})]).data)
     assert message.properties.headers == {CRL_HEADER: "no base64"}

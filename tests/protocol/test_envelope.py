@@ -332,7 +332,7 @@ FEW = (ReceiverRef("alpha", b"1" * 16, Suite.X25519),)
         ("receivers", (ReceiverRef("a b", b"1" * 16, Suite.P256),), "client id"),
     ],
 )
-def test_what_a_header_may_not_say(field: str, value: object, why: str) -> None:
+def test_a_header_with_an_invalid_field_is_not_encoded(field: str, value: object, why: str) -> None:
     with pytest.raises(UsageError, match=why):
         envelope.encode_header(msgspec.structs.replace(HEADER, **{field: value}))
 

@@ -57,24 +57,26 @@ def check(data: bytes) -> None:
 @example(b"CMQ2")
 @example(b"CMQ2" + b"\xff" * 16)
 @example(b"CMQ2" + bytes(16))
-def test_any_bytes(data: bytes) -> None:
+def test_random_bytes_are_parsed_or_refused(data: bytes) -> None:
     check(data)
 
 
 @given(nearly_batches())
-def test_any_parts(data: bytes) -> None:
+def test_random_parts_are_parsed_or_refused(data: bytes) -> None:
     check(data)
 
 
 @given(batches(), st.data())
-def test_a_batch_cut_anywhere_and_filled_with_anything(batch: bytes, data: st.DataObject) -> None:
+def test_a_batch_with_random_bytes_spliced_in_is_parsed_or_refused(
+    batch: bytes, data: st.DataObject
+) -> None:
     start = data.draw(st.integers(0, len(batch)))
     end = data.draw(st.integers(start, min(len(batch), start + 40)))
     check(batch[:start] + data.draw(st.binary(max_size=40)) + batch[end:])
 
 
 @given(batches())
-def test_a_batch_given_in_parts_is_none_until_it_is_whole(batch: bytes) -> None:
+def test_an_incomplete_batch_is_malformed(batch: bytes) -> None:
     for size in {0, 1, 19, 20, 21, len(batch) // 2, len(batch) - 1}:
         try:
             envelope.read_header(batch[:size])
@@ -85,7 +87,7 @@ def test_a_batch_given_in_parts_is_none_until_it_is_whole(batch: bytes) -> None:
 
 @given(st.binary(max_size=600))
 @example(b"\x02" + b"\xff" * 500)
-def test_any_header(data: bytes) -> None:
+def test_a_random_header_is_refused_or_has_one_encoding(data: bytes) -> None:
     for candidate in (data, b"\x02" + data):
         try:
             header = envelope.decode_header(candidate)
@@ -95,7 +97,7 @@ def test_any_header(data: bytes) -> None:
 
 
 @given(st.binary(max_size=limits.MAX_CHAIN + 10))
-def test_any_chain(data: bytes) -> None:
+def test_a_random_chain_is_refused_or_has_one_encoding(data: bytes) -> None:
     try:
         chain = envelope.decode_chain(data)
     except REFUSED:
@@ -105,7 +107,7 @@ def test_any_chain(data: bytes) -> None:
 
 @given(st.binary(max_size=400), st.integers(0, 20))
 @example(b"\xff" * 300, 1024)
-def test_any_plaintext(data: bytes, count: int) -> None:
+def test_a_random_plaintext_is_decoded_or_refused(data: bytes, count: int) -> None:
     for candidate in (data, struct.pack(">BH", 1, count) + data):
         try:
             messages = body.decode(candidate)
@@ -115,7 +117,7 @@ def test_any_plaintext(data: bytes, count: int) -> None:
 
 
 @given(st.binary(max_size=300))
-def test_any_properties(data: bytes) -> None:
+def test_random_properties_are_refused_or_have_one_encoding(data: bytes) -> None:
     try:
         properties = body.decode_properties(data)
     except BodyRefused:

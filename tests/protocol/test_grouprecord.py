@@ -79,7 +79,7 @@ def test_a_record_comes_back_as_it_was(record: GroupRecord) -> None:
     assert (signed.body, signed.chain, signed.signature) == (body, (b"chain",), b"signature")
 
 
-def test_the_layout_byte_by_byte() -> None:
+def test_a_record_has_the_pinned_layout() -> None:
     body = (
         b"\x01\x00\x08bob/jobs\x02\x00\x20"
         + RECORD.public_key
@@ -132,14 +132,14 @@ def test_a_changed_byte_is_refused_or_seen(at: int, flip: int) -> None:
 
 
 @given(st.integers(0, len(WHOLE) - 1), st.binary(min_size=1, max_size=40))
-def test_a_cut_record_and_a_longer_one(length: int, tail: bytes) -> None:
+def test_a_truncated_or_extended_record_is_refused(length: int, tail: bytes) -> None:
     for wrong in (WHOLE[:length], WHOLE + tail):
         with pytest.raises(KeyRecordMalformed):
             grouprecord.parse(wrong)
 
 
 @given(st.binary(max_size=200))
-def test_no_body_does_anything_else_than_be_refused(body: bytes) -> None:
+def test_a_random_body_is_refused(body: bytes) -> None:
     with pytest.raises(KeyRecordMalformed):
         grouprecord.parse(grouprecord.build(b"\x01" + body, (b"chain",), b"signature"))
 
@@ -167,12 +167,12 @@ def test_no_body_does_anything_else_than_be_refused(body: bytes) -> None:
         ({"certificates": (1 << 160,)}, "too big"),
     ],
 )
-def test_what_others_would_refuse_is_not_made(changes: dict[str, object], sentence: str) -> None:
+def test_an_invalid_record_is_not_encoded(changes: dict[str, object], sentence: str) -> None:
     with pytest.raises(UsageError, match=sentence):
         grouprecord.encode_body(msgspec.structs.replace(RECORD, **changes))
 
 
-def test_names_of_groups() -> None:
+def test_only_a_valid_group_name_has_an_owner() -> None:
     assert ids.group_owner("bob/jobs") == "bob"
     for name in ("bob", "/jobs", "bob/", "bob/a/b", "dead.bob/a", "bob/payload-1", "bob/replies-"):
         assert ids.group_owner(name) is None

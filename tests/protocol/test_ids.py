@@ -13,7 +13,7 @@ from ciphermq.protocol import ids, payload
 
 
 @pytest.mark.parametrize("name", ["a", "A.b_c-9", "x" * 64, ".", "dead", "deadline", "a.dead.b"])
-def test_names_that_are_client_ids(name: str) -> None:
+def test_valid_client_ids_are_accepted(name: str) -> None:
     assert ids.is_client_id(name)
     assert ids.check_client_id(name) == name
 
@@ -21,7 +21,7 @@ def test_names_that_are_client_ids(name: str) -> None:
 @pytest.mark.parametrize(
     "name", ["", "x" * 65, "a b", "a/b", "dead.", "dead.x", "ä", "a\n", "a\0", "١"]
 )
-def test_names_that_are_none(name: str) -> None:
+def test_invalid_client_ids_are_refused(name: str) -> None:
     assert not ids.is_client_id(name)
     with pytest.raises(UsageError, match="client id"):
         ids.check_client_id(name)
@@ -58,7 +58,7 @@ def test_batch_ids_differ_and_follow_the_clock() -> None:
         bytes.fromhex("01a3185c50007000c0000000000f0000"),
     ],
 )
-def test_what_is_no_batch_id(data: bytes) -> None:
+def test_invalid_batch_ids_are_detected(data: bytes) -> None:
     assert not ids.is_batch_id(data)
 
 
@@ -71,12 +71,12 @@ def test_a_message_id_leads_back_to_its_batch(index: int) -> None:
 
 
 @pytest.mark.parametrize("text", ["", "nonsense", "01a3185c", str(uuid.UUID(int=0))])
-def test_what_is_no_message_id(text: str) -> None:
+def test_an_invalid_message_id_is_refused(text: str) -> None:
     with pytest.raises(UsageError, match="message id"):
         ids.parse_message_id(text)
 
 
-def test_only_manifests_have_such_ids() -> None:
+def test_an_ordinary_batch_id_never_looks_like_a_manifests() -> None:
     for _ in range(20_000):
         assert not payload.may_be_manifest(int.from_bytes(ids.new_batch_id(0), "big"))
     announced = payload.new_id()

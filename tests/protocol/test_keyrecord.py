@@ -66,7 +66,7 @@ def test_a_record_comes_back_as_it_was(
     assert keyrecord.encode_body(signed.record) == body
 
 
-def test_the_layout_byte_by_byte() -> None:
+def test_a_record_has_the_pinned_layout() -> None:
     body = (
         b"\x01"
         b"\x00\x03bob"
@@ -86,13 +86,13 @@ def test_what_is_signed_names_its_purpose() -> None:
 
 
 @given(st.integers(0, len(WHOLE) - 1))
-def test_a_cut_record(length: int) -> None:
+def test_a_truncated_record_is_refused(length: int) -> None:
     with pytest.raises(KeyRecordMalformed):
         keyrecord.parse(WHOLE[:length])
 
 
 @given(st.binary(min_size=1, max_size=40))
-def test_bytes_after_the_record(tail: bytes) -> None:
+def test_bytes_after_the_record_are_refused(tail: bytes) -> None:
     with pytest.raises(KeyRecordMalformed):
         keyrecord.parse(WHOLE + tail)
 
@@ -110,13 +110,13 @@ def test_a_changed_byte_is_refused_or_seen(at: int, flip: int) -> None:
 
 
 @given(st.binary(max_size=400))
-def test_no_bytes_do_anything_else_than_be_refused(data: bytes) -> None:
+def test_random_bytes_are_refused(data: bytes) -> None:
     with pytest.raises(KeyRecordMalformed):
         keyrecord.parse(data)
 
 
 @given(st.binary(max_size=200))
-def test_no_body_does_anything_else_than_be_refused(body: bytes) -> None:
+def test_a_random_body_is_refused(body: bytes) -> None:
     with pytest.raises(KeyRecordMalformed):
         keyrecord.parse(keyrecord.build(b"\x01" + body, CHAIN, SIGNATURE))
 
@@ -143,7 +143,7 @@ def test_a_view_is_as_good_as_bytes() -> None:
         ({"certificate_sha256": bytes(31)}, "wrong length"),
     ],
 )
-def test_what_others_would_refuse_is_not_made(changes: dict[str, object], sentence: str) -> None:
+def test_an_invalid_record_is_not_encoded(changes: dict[str, object], sentence: str) -> None:
     with pytest.raises(UsageError, match=sentence):
         keyrecord.encode_body(msgspec.structs.replace(RECORD, **changes))
 
@@ -165,13 +165,13 @@ def test_each_refusal_says_what_is_wrong(old: bytes, new: bytes, sentence: str) 
         keyrecord.parse(WHOLE.replace(old, new))
 
 
-def test_a_record_beyond_the_limit() -> None:
+def test_an_oversized_record_is_refused() -> None:
     with pytest.raises(KeyRecordMalformed, match="16384"):
         keyrecord.parse(WHOLE.ljust(limits.MAX_KEY_RECORD + 1))
 
 
 @pytest.mark.parametrize("signature", [b"", b"x" * (limits.MAX_SIGNATURE + 1)])
-def test_signatures_of_no_size(signature: bytes) -> None:
+def test_a_signature_of_invalid_size_is_refused(signature: bytes) -> None:
     with pytest.raises(UsageError, match="signature"):
         keyrecord.build(BODY, CHAIN, signature)
     head = b"CMQR" + struct.pack(">IHH", len(BODY), 14, len(signature))
@@ -179,7 +179,7 @@ def test_signatures_of_no_size(signature: bytes) -> None:
         keyrecord.parse(head + BODY + b"\x01\x00\x0bcertificate" + signature)
 
 
-def test_a_chain_that_is_none() -> None:
+def test_an_empty_chain_is_refused() -> None:
     head = b"CMQR" + struct.pack(">IHH", len(BODY), 1, len(SIGNATURE))
     with pytest.raises(KeyRecordMalformed, match="chain"):
         keyrecord.parse(head + BODY + b"\x00" + SIGNATURE)

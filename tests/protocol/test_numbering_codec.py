@@ -56,7 +56,7 @@ def test_spans_are_sets(
     assert numbers(spans.of_bits(5, bits)) == {5 + index for index in bitmap.indices(bits)}
 
 
-def test_the_header_byte_by_byte() -> None:
+def test_the_header_has_the_pinned_bytes() -> None:
     value = base64.b64encode(
         STREAM
         + bytes.fromhex("00" + "01" + "0000000000000001" + "0000000000000007")

@@ -144,7 +144,7 @@ def test_no_frame_may_be_cut_short(kind: FrameType) -> None:
         frames.KeyGet(request=1, client="\ud800"),
     ],
 )
-def test_what_does_not_fit_is_the_senders_own_mistake(frame: Frame) -> None:
+def test_an_unencodable_frame_is_a_local_protocol_error(frame: Frame) -> None:
     with pytest.raises(LocalProtocolError, match=frame.TYPE.name):
         encode(frame)
 

@@ -72,7 +72,7 @@ def test_however_the_stream_is_cut_the_frames_are_the_same(
     assert seen == frames
 
 
-def test_byte_by_byte_and_with_a_tail() -> None:
+def test_frames_are_decoded_byte_by_byte_and_a_partial_frame_waits() -> None:
     client, server = greeted()
     frames: list[Frame] = [PublishFrame(1, True, b"abc"), Ping(request=1), AckFrame(1, 9, b"\1")]
     data = to_server(client, frames)
@@ -217,7 +217,7 @@ def test_publishes_and_acks_are_numbered_without_a_gap() -> None:
         client.send(AckFrame(3, 5, b""))
 
 
-def test_an_answer_is_to_something_that_waits() -> None:
+def test_a_confirm_or_return_needs_an_outstanding_number() -> None:
     client, server = greeted()
     for seq in range(1, 6):
         transfer(client, server, PublishFrame(seq, False, b""))

@@ -84,7 +84,9 @@ def numbered(kind: FrameType) -> object:
 
 
 @pytest.mark.parametrize(("role", "state", "kind"), CELLS)
-def test_what_may_be_sent(role: Role, state: ConnectionState, kind: FrameType) -> None:
+def test_each_state_sends_only_the_frames_in_its_table(
+    role: Role, state: ConnectionState, kind: FrameType
+) -> None:
     ours, _ = in_state(role, state)
     frame = numbered(kind)
     if kind.name in EXPECTED[role, state]:
@@ -95,7 +97,9 @@ def test_what_may_be_sent(role: Role, state: ConnectionState, kind: FrameType) -
 
 
 @pytest.mark.parametrize(("role", "state", "kind"), CELLS)
-def test_what_is_taken(role: Role, state: ConnectionState, kind: FrameType) -> None:
+def test_each_state_accepts_only_the_frames_in_its_table(
+    role: Role, state: ConnectionState, kind: FrameType
+) -> None:
     """From the peer's side. It can't know that its CLOSE has arrived, so CLOSING is as OPEN."""
     if state is ConnectionState.CLOSING:
         return

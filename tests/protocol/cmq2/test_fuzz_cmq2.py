@@ -73,15 +73,21 @@ def feed(role: Role, open_first: bool, data: bytes, cuts: list[int]) -> None:
 @example(Role.SERVER, False, b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03", [])
 @example(Role.CLIENT, True, b"HTTP/1.1 400 Bad Request\r\n\r\n", [])
 @example(Role.SERVER, True, b"\xff" * 40, [1] * 5)
-def test_any_bytes(role: Role, open_first: bool, data: bytes, cuts: list[int]) -> None:
+def test_random_bytes_decode_the_same_however_they_are_cut(
+    role: Role, open_first: bool, data: bytes, cuts: list[int]
+) -> None:
     feed(role, open_first, data, cuts)
 
 
 @given(roles, st.booleans(), st.lists(nearly_frames(), min_size=1, max_size=5), cuts)
-def test_nearly_frames(role: Role, open_first: bool, parts: list[bytes], cuts: list[int]) -> None:
+def test_nearly_valid_frames_decode_the_same_however_they_are_cut(
+    role: Role, open_first: bool, parts: list[bytes], cuts: list[int]
+) -> None:
     feed(role, open_first, b"".join(parts), cuts)
 
 
 @given(roles, st.lists(damaged_frames(), min_size=1, max_size=5), cuts)
-def test_damaged_frames(role: Role, parts: list[bytes], cuts: list[int]) -> None:
+def test_damaged_frames_decode_the_same_however_they_are_cut(
+    role: Role, parts: list[bytes], cuts: list[int]
+) -> None:
     feed(role, True, b"".join(parts), cuts)

@@ -29,7 +29,7 @@ ROWS = [
 
 
 @pytest.mark.parametrize("kind", list(FrameType))
-def test_every_type_with_its_number_and_lengths(kind: FrameType) -> None:
+def test_the_page_lists_every_type_with_its_number_and_lengths(kind: FrameType) -> None:
     rule = RULES[kind]
     client = f"{rule.client:,}" if rule.client else ""
     broker = f"{rule.server:,}" if rule.server else ""
@@ -46,7 +46,7 @@ def test_every_member_is_named(kind: FrameType) -> None:
             assert f"`{field.name}`" in PAGE, f"{kind.name}.{field.name}"
 
 
-def test_hello_member_by_member() -> None:
+def test_the_page_lists_the_members_of_hello_in_order() -> None:
     start = next(at for at, row in enumerate(ROWS) if row[0] == "`version`")
     fields = [field.name for field in msgspec.structs.fields(Hello)]
     assert [row[0].strip("`") for row in ROWS[start : start + len(fields)]] == fields
@@ -55,7 +55,7 @@ def test_hello_member_by_member() -> None:
 @pytest.mark.parametrize(
     "state", [ConnectionState.WAITING, ConnectionState.NEW, ConnectionState.CLOSING]
 )
-def test_the_states(state: ConnectionState) -> None:
+def test_the_page_lists_the_frames_of_each_state(state: ConnectionState) -> None:
     line = next(line for line in PAGE.splitlines() if line.startswith(f"| {state.name} |"))
     _, _, client, broker, _, _ = line.split("|")
     for role, cell in ((Role.CLIENT, client), (Role.SERVER, broker)):
@@ -63,14 +63,14 @@ def test_the_states(state: ConnectionState) -> None:
         assert said == {FrameType(kind).name for kind in LENGTHS[role, state]}
 
 
-def test_every_code() -> None:
+def test_the_page_lists_every_error_code() -> None:
     codes = {error.code for error in REFUSALS.values()} - {"refused"}
     codes |= {RemoteProtocolError.code, FrameTooLarge.code, UnknownFrame.code, MalformedFrame.code}
     for code in codes:
         assert f"`{code}`" in PAGE
 
 
-def test_the_times() -> None:
+def test_the_pages_timeouts_match_the_code() -> None:
     for seconds in (
         limits.HANDSHAKE_TIMEOUT,
         FRAME_TIMEOUT,

@@ -77,7 +77,7 @@ def row(name: str) -> str:
     [kind for kind in FrameType if issubclass(RULES[kind].frame, Packed)],
     ids=lambda kind: kind.name,
 )
-def test_members_of_frames(kind: FrameType) -> None:
+def test_the_pages_members_of_frames_match_the_code(kind: FrameType) -> None:
     frame = RULES[kind].frame
     pattern = {
         FrameType.HELLO: r"^(\| `version` .*?)\n\n",
@@ -94,7 +94,7 @@ def test_members_of_frames(kind: FrameType) -> None:
     assert said == in_code(frame)
 
 
-def test_members_of_maps() -> None:
+def test_the_pages_members_of_maps_match_the_code() -> None:
     assert on_page(row("`queue`")) == in_code(QueueSpec, ["name", *QUEUE_PROPERTIES])
     assert on_page(row("`exchange`")) == in_code(ExchangeSpec, ["name", "type"])
     assert on_page(row("`route`")) == in_code(frames.MessageRoute)
@@ -102,7 +102,7 @@ def test_members_of_maps() -> None:
     assert on_page(r"in dead-letter queues\. There it has (.*?) of the") == dead
 
 
-def test_every_guarantee() -> None:
+def test_the_page_lists_every_guarantee() -> None:
     for field in msgspec.structs.fields(Guarantees):
         assert f"\n| `{field.name}` | " in PAGE.partition("| guarantee |")[2]
 
