@@ -56,7 +56,7 @@ def chunks_read(monkeypatch: pytest.MonkeyPatch) -> list[int]:
         ({"*"}, ["alice", "web-1"]),
     ],
 )
-async def test_senders_by_name_and_pattern(
+async def test_senders_are_accepted_by_name_and_pattern(
     deployment: Deployment,
     alice: Client,
     bob: Client,
@@ -72,7 +72,7 @@ async def test_senders_by_name_and_pattern(
         assert await dead(bob) == [(name, "sender-not-allowed") for name in refused]
 
 
-async def test_senders_by_group(
+async def test_senders_are_accepted_by_current_group_membership(
     deployment: Deployment, alice: Client, bob: Client, join: Join
 ) -> None:
     deployment.add("carol")
@@ -179,7 +179,7 @@ SENT = {
 }
 
 
-async def test_routes(alice: Client, bob: Client) -> None:
+async def test_a_message_by_an_unlisted_route_is_dead_lettered(alice: Client, bob: Client) -> None:
     for exchange in ("orders", "news"):
         await bob.declare_exchange(exchange, "fanout")
         await bob.bind(exchange, "bob")
@@ -248,7 +248,7 @@ def test_a_mistake_is_refused_before_anything_is_received(options: dict[str, Any
         Acceptance.of(**{"routes": None, "senders": None, "max_size": None} | options)
 
 
-def test_without_async() -> None:
+def test_a_blocking_receiver_filters_by_sender_and_size() -> None:
     with (
         TemporaryBroker() as broker,
         broker.connect_sync("bob") as bob,

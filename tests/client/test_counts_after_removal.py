@@ -13,7 +13,9 @@ from support.rabbitmq import wait_until
 pytestmark = [pytest.mark.both_engines, pytest.mark.extended]
 
 
-def test_counts_after_a_redrive_a_drop_and_a_purge(deployment, engine, monkeypatch, capsys):
+def test_counts_are_right_after_a_redrive_a_drop_and_a_purge(
+    deployment, engine, monkeypatch, capsys
+):
     with (
         background_broker(deployment, on=engine) as broker,
         sync.connect(broker.url, identity=deployment.identity("bob")) as bob,

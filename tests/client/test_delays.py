@@ -47,7 +47,7 @@ async def received(broker: Broker, client: Client, *texts: str) -> dict[str, flo
 # --- which time -----------------------------------------------------------------------------------
 
 
-def test_when_a_message_is_due() -> None:
+def test_the_due_time_comes_from_delay_or_at() -> None:
     assert due_ms(NOW, None, None) == 0
     assert due_ms(NOW, 0, None) == 0
     assert due_ms(NOW, 1.5, None) == NOW + 1500
@@ -111,7 +111,7 @@ async def test_a_delay_outlives_the_broker(alice: Client, bob: Client, broker: B
 
 @pytest.mark.extended
 @client_only
-async def test_many_and_without_async(
+async def test_send_many_and_the_blocking_client_can_delay_messages(
     alice: Client, bob: Client, broker: Broker, deployment: Deployment
 ) -> None:
     assert await alice.sender("bob").send_many(["a", "b"], delay=0.5) == 2

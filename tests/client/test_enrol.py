@@ -76,7 +76,7 @@ def test_an_identity_that_the_ca_refuses_leaves_nothing(
 
 
 @pytest.mark.parametrize("name", ["..", ".", "dead.letters", "a/b"])
-def test_names_that_would_be_paths(deployment: Deployment, name: str) -> None:
+def test_names_that_would_be_paths_are_refused(deployment: Deployment, name: str) -> None:
     with pytest.raises(UsageError, match="client id"):
         deployment.add(name)
 
@@ -113,7 +113,9 @@ def test_only_the_request_leaves_the_machine(tmp_path: Path, deployment: Deploym
     assert stat.S_IMODE((path / "key.pem").stat().st_mode) == 0o600
 
 
-def test_an_answer_to_somebody_else_s_request(tmp_path: Path, deployment: Deployment) -> None:
+def test_an_answer_to_somebody_elses_request_is_refused(
+    tmp_path: Path, deployment: Deployment
+) -> None:
     carol, dave = requested(tmp_path), requested(tmp_path, "dave")
     answer = bundle_of(signed(deployment, dave))
     with pytest.raises(CertificateError, match=r"'dave'.*'carol'"):
@@ -212,7 +214,7 @@ def test_a_renewal_with_a_new_key_keeps_the_passphrase(deployment: Deployment) -
     enrol.renew(path, authority=deployment.authority, now_ms=now_ms())
 
 
-def test_a_renewal_of_an_identity_that_lives_elsewhere(
+def test_an_identity_on_another_machine_can_be_renewed(
     tmp_path: Path, deployment: Deployment
 ) -> None:
     path = requested(tmp_path)
@@ -290,7 +292,7 @@ def test_lock_files_and_unknown_files_are_not_exported(alice: Path) -> None:
     }
 
 
-def test_parts_that_do_not_fit_each_other(
+def test_a_bundle_with_mismatched_parts_is_refused(
     tmp_path: Path, deployment: Deployment, alice: Path
 ) -> None:
     exported = bundle_of(enrol.export(alice))
@@ -313,7 +315,7 @@ def test_parts_that_do_not_fit_each_other(
 # --- the file -------------------------------------------------------------------------------------
 
 
-def test_names_that_would_leave_the_directory(tmp_path: Path, alice: Path) -> None:
+def test_file_names_that_would_leave_the_directory_are_refused(tmp_path: Path, alice: Path) -> None:
     exported = bundle_of(enrol.export(alice))
     for name in (
         "../evil",
@@ -442,7 +444,9 @@ def test_an_abandoned_request_for_a_new_key_is_deleted(
     assert not (path / "next-key.pem").exists()
 
 
-def test_another_key_before_the_first_certificate(tmp_path: Path, deployment: Deployment) -> None:
+def test_a_request_can_change_its_key_before_the_first_certificate(
+    tmp_path: Path, deployment: Deployment
+) -> None:
     path = requested(tmp_path)
     enrol.request_with_new_key(path, None)
     enrol.install_certificate(bundle_of(signed(deployment, path)), path, now_ms())

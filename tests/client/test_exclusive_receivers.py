@@ -142,7 +142,7 @@ async def test_an_ordinary_receiver_gets_nothing_beside_the_holder(bob: Client) 
 @pytest.mark.needs("cluster")
 @pytest.mark.timeout(400)
 @pytest.mark.parametrize("engine", ["cluster"], indirect=True)
-async def test_a_cluster_refuses(broker: Broker, bob: Client) -> None:
+async def test_a_cluster_refuses_exclusive_receivers(broker: Broker, bob: Client) -> None:
     assert broker.differs("exclusive receivers")
     await fill(bob)
     with pytest.raises(PreconditionFailed, match="cluster"):

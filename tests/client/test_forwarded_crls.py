@@ -121,7 +121,7 @@ async def test_the_older_crl_of_a_waiting_message_is_not_called_a_replay(
     assert [each.levelname for each in about_it] == ["DEBUG", "INFO"]
 
 
-async def test_dropping_the_larger_batch_does_not_hide_it(
+async def test_dropping_the_batch_that_carries_a_crl_hides_no_revocation(
     alice: Client, bob: Client, join: Join
 ) -> None:
     sender = alice.sender("bob")
@@ -292,7 +292,7 @@ async def test_the_broker_takes_only_a_newer_current_crl_of_its_ca(
     assert broker.server.context.keys.crl_number == 2
 
 
-async def test_a_client_warns_of_a_broker_that_doesnt_take_it(
+async def test_a_client_warns_of_a_broker_that_does_not_take_its_crl(
     join: Join, caplog: pytest.LogCaptureFixture
 ) -> None:
     alice = await join("alice")

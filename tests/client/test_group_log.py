@@ -337,7 +337,7 @@ async def test_an_earlier_unconfirmed_record_brings_nobody_back(
         (("add", "carol"), ("renew",), ("alice", "bob")),
     ],
 )
-async def test_two_machines_whose_records_have_diverged(
+async def test_diverged_records_of_two_machines_are_merged(
     deployment: Deployment,
     broker: Broker,
     alice: Client,
@@ -442,7 +442,7 @@ async def test_a_group_that_another_machine_made_anew_gets_no_former_key(
     assert first.public_key not in keys_of(bob, await alice.groups.renew(GROUP))
 
 
-async def test_a_directory_without_states(
+async def test_an_owner_manages_its_group_without_a_state_file(
     deployment: Deployment, alice: Client, bob: Client
 ) -> None:
     """Earlier releases write none, and an exported identity has none."""
@@ -463,7 +463,7 @@ async def test_one_process_at_a_time_changes_the_groups(deployment: Deployment) 
         pass
 
 
-async def test_days_as_a_timedelta(alice: Client) -> None:
+async def test_days_can_be_a_timedelta_of_whole_days(alice: Client) -> None:
     record = await alice.groups.create(GROUP, days=timedelta(weeks=1))
     assert record.not_after_ms - record.not_before_ms == 7 * 86_400_000
     with pytest.raises(UsageError):

@@ -129,7 +129,7 @@ async def test_a_member_added_later_opens_what_waited(
 
 
 @client_only
-async def test_the_owner_s_own_client_uses_the_new_key_at_once(alice: Client, bob: Client) -> None:
+async def test_the_owners_own_client_uses_the_new_key_at_once(alice: Client, bob: Client) -> None:
     await alice.groups.create(GROUP, ["bob"])
     (old,) = await alice._sealer.keys([GROUP])
     new = await alice.groups.remove(GROUP, "bob")
@@ -137,7 +137,7 @@ async def test_the_owner_s_own_client_uses_the_new_key_at_once(alice: Client, bo
     assert old.key_id != key.key_id == new.key_id
 
 
-async def test_a_removed_member(
+async def test_a_removed_member_can_neither_consume_nor_open_later_messages(
     broker: Broker, alice: Client, bob: Client, carol: Client, shop: Client
 ) -> None:
     await alice.groups.create(GROUP, ["bob", "carol"])
@@ -168,7 +168,7 @@ async def test_a_removed_member(
     assert await some(bob, 1, "bob") == ["after"]
 
 
-async def test_what_a_removed_member_has_fetched(
+async def test_a_removed_members_fetched_message_is_requeued(
     broker: Broker, alice: Client, bob: Client, shop: Client
 ) -> None:
     await alice.groups.create(GROUP, ["bob"])
@@ -257,7 +257,7 @@ async def test_only_members_answer_requests(
     assert (await asking).text == "carol's"
 
 
-async def test_through_an_exchange_to_the_members_own_queues(
+async def test_members_open_a_groups_message_in_their_own_queues(
     broker: Broker, alice: Client, bob: Client, carol: Client, shop: Client
 ) -> None:
     await alice.groups.create(GROUP, ["bob", "carol"])
@@ -270,7 +270,7 @@ async def test_through_an_exchange_to_the_members_own_queues(
 
 
 @client_only
-async def test_inbox_and_outbox(
+async def test_a_groups_message_passes_through_outbox_and_inbox(
     alice: Client, bob: Client, shop: Client, tmp_path_factory: pytest.TempPathFactory
 ) -> None:
     await alice.groups.create(GROUP, ["bob"])
@@ -286,7 +286,7 @@ async def test_inbox_and_outbox(
 
 
 @pytest.mark.differs("delivery attempts")
-async def test_a_key_that_a_sender_invented(
+async def test_a_batch_for_an_invented_key_is_dead_lettered(
     broker: Broker,
     alice: Client,
     bob: Client,
@@ -325,7 +325,7 @@ async def test_a_key_that_a_sender_invented(
 
 
 @pytest.mark.embedded_only("deletes a row of the SQLite catalog")
-async def test_a_member_without_a_valid_key_record(
+async def test_a_member_without_a_valid_key_record_gets_the_secret_later(
     deployment: Deployment, broker: Broker, alice: Client, bob: Client, carol: Client, shop: Client
 ) -> None:
     await alice.groups.create(GROUP, ["bob", "carol"])
@@ -342,7 +342,7 @@ async def test_a_member_without_a_valid_key_record(
 
 
 @client_only
-async def test_in_fips_mode(
+async def test_a_group_uses_p256_in_fips_mode(
     deployment: Deployment, join: Join, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(fips, "active", lambda: True)
@@ -389,7 +389,9 @@ async def test_a_group_changes_over_to_fips_mode(
 # --- owners ---------------------------------------------------------------------------------------
 
 
-async def test_bad_input(alice: Client, bob: Client, shop: Client) -> None:
+async def test_invalid_group_operations_raise_clear_errors(
+    alice: Client, bob: Client, shop: Client
+) -> None:
     with pytest.raises(UnknownReceiver, match="groups create alice/jobs"):
         await shop.sender(GROUP).send("?")
     with pytest.raises(UnknownReceiver, match="groups create"):
@@ -414,7 +416,9 @@ async def test_bad_input(alice: Client, bob: Client, shop: Client) -> None:
         await bob.declare_queue(GROUP)
 
 
-async def test_a_queue_in_the_group_s_place(alice: Client, bob: Client) -> None:
+async def test_a_foreign_queue_with_the_groups_name_prevents_its_creation(
+    alice: Client, bob: Client
+) -> None:
     await bob.declare_queue(GROUP)
     with pytest.raises(PreconditionFailed, match="'bob'"):
         await alice.groups.create(GROUP)
@@ -429,7 +433,7 @@ async def test_members_survive_a_restart_of_the_broker(
     assert await some(bob, 1) == ["stored"]
 
 
-async def test_two_copies_of_the_owner(
+async def test_concurrent_changes_by_two_copies_of_the_owner_both_apply(
     deployment: Deployment, alice: Client, bob: Client, carol: Client, join: Join
 ) -> None:
     twin = await join("alice")
@@ -472,7 +476,7 @@ async def test_records_are_renewed_in_time(
 
 @pytest.mark.parametrize("hidden", [False, True])
 @client_only
-async def test_a_certificate_that_a_member_had_is_revoked(
+async def test_revoking_a_members_former_certificate_changes_the_group_key(
     deployment: Deployment,
     broker: Broker,
     alice: Client,
@@ -537,7 +541,9 @@ async def test_a_short_connection_renews_what_is_due(
     assert versions[0] < versions[1] == versions[2]
 
 
-async def test_a_deleted_group(broker: Broker, alice: Client, bob: Client, shop: Client) -> None:
+async def test_a_deleted_group_takes_no_messages_and_is_recreated_with_a_new_key(
+    broker: Broker, alice: Client, bob: Client, shop: Client
+) -> None:
     old = await alice.groups.create(GROUP, ["bob"])
     await shop.sender(GROUP).send("lost")
     assert await alice.groups.delete(GROUP) == 1

@@ -179,7 +179,7 @@ async def test_a_loop_left_by_requeue_requeues_the_message(bob: Client) -> None:
         assert [message.payload async for message in messages] == [b"x"]
 
 
-def test_handlers_in_threads(in_sync: sync.Client) -> None:
+def test_handlers_in_threads_process_each_message_once(in_sync: sync.Client) -> None:
     in_sync.sender("bob").send_many([b"%d" % number for number in range(8)])
     receiver = in_sync.receiver(limit=8, timeout=10)
     together = threading.Barrier(4)
@@ -354,7 +354,7 @@ async def never_begun_either(message: Message) -> AsyncIterator[None]:
         (never_begun_either, "yield"),
     ],
 )
-async def test_a_handler_whose_body_would_not_run(
+async def test_a_handler_whose_body_would_not_run_is_refused(
     bob: Client, handler: Callable[[Message], object], what: str
 ) -> None:
     with pytest.raises(UsageError, match=what):

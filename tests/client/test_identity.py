@@ -144,7 +144,7 @@ def test_a_record_does_not_outlive_its_certificate(deployment: Deployment) -> No
 # --- expiry ---------------------------------------------------------------------------------------
 
 
-def test_it_warns_for_thirty_days(deployment: Deployment) -> None:
+def test_an_identity_warns_before_its_certificate_or_crl_expires(deployment: Deployment) -> None:
     path = deployment.add("carol")
     loaded, soon = Identity.load(path), now_ms() + 340 * DAY_MS
     assert re.search(r"'carol'.* 2\d days", loaded.warnings(soon)[0])
@@ -223,7 +223,7 @@ def test_the_crls_of_two_cas_are_stored_side_by_side(tmp_path: Path, alice: Path
 # --- what is wrong with a directory ---------------------------------------------------------------
 
 
-def test_no_identity_there(tmp_path: Path) -> None:
+def test_a_missing_identity_names_the_import_command(tmp_path: Path) -> None:
     with pytest.raises(IdentityNotFound, match="`ciphermq identity import`"):
         Identity.load(tmp_path)
     with pytest.raises(IdentityNotFound):
@@ -231,7 +231,7 @@ def test_no_identity_there(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("name", ["cert.pem", "ca.crt", "key.pem"])
-def test_a_file_is_missing_or_nonsense(alice: Path, name: str) -> None:
+def test_a_missing_or_malformed_file_is_an_identity_error(alice: Path, name: str) -> None:
     (alice / name).write_bytes(b"nonsense")
     with pytest.raises(IdentityError):
         _ = Identity.load(alice).verifier
@@ -240,7 +240,7 @@ def test_a_file_is_missing_or_nonsense(alice: Path, name: str) -> None:
         _ = Identity.load(alice).verifier
 
 
-def test_a_certificate_of_somebody_else(deployment: Deployment, alice: Path) -> None:
+def test_another_clients_certificate_or_key_is_refused(deployment: Deployment, alice: Path) -> None:
     bob = deployment.add("bob")
     for name in ("cert.pem", "identity.toml"):
         kept = (alice / name).read_bytes()
@@ -289,7 +289,7 @@ def own(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return tmp_path / "config" / "ciphermq" / "identities"
 
 
-def test_a_name_is_looked_for_in_the_deployment_then_in_one_s_own(
+def test_a_name_is_looked_for_in_the_deployment_then_in_ones_own(
     deployment: Deployment, alice: Path, own: Path
 ) -> None:
     assert lookup.user_directory() == own
@@ -307,7 +307,7 @@ def test_a_name_is_looked_for_in_the_deployment_then_in_one_s_own(
     ]
 
 
-def test_a_program_finds_the_environment_s_identity_by_its_name_only(
+def test_a_program_finds_the_environments_identity_by_its_name_only(
     alice: Path, own: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("CIPHERMQ_HOME", str(own))
@@ -337,7 +337,7 @@ def test_the_variable_wins_over_a_deployment_that_nobody_has_named(
     assert "not-mounted" in caplog.text
 
 
-def test_what_is_not_found_says_where_it_was_looked_for(deployment: Deployment, own: Path) -> None:
+def test_a_failed_lookup_names_the_directories_searched(deployment: Deployment, own: Path) -> None:
     with pytest.raises(IdentityNotFound) as caught:
         lookup.find("bob", deployment.home)
     assert str(deployment.home / "identities" / "bob") in str(caught.value)
@@ -346,7 +346,9 @@ def test_what_is_not_found_says_where_it_was_looked_for(deployment: Deployment, 
         lookup.find("../admin", deployment.home)
 
 
-def test_nobody_named_means_the_only_one(tmp_path: Path, deployment: Deployment, own: Path) -> None:
+def test_without_a_name_the_only_identity_is_used(
+    tmp_path: Path, deployment: Deployment, own: Path
+) -> None:
     with pytest.raises(UsageError, match=r"admin, alice.*--identity"):
         lookup.find(None, deployment.home)
     with pytest.raises(IdentityNotFound, match="`ciphermq init`"):

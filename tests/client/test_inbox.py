@@ -245,7 +245,7 @@ def test_a_completed_batch_is_acked_and_not_delivered(path: Path) -> None:
         assert inbox.duplicates == 3
 
 
-def test_effect_and_memory_are_one_transaction(path: Path) -> None:
+def test_effect_and_inbox_entry_are_one_transaction(path: Path) -> None:
     with Inbox(path) as inbox:
         (batch,) = admit(inbox, arrival())
         with inbox.transaction(batch[0]) as db:
@@ -355,7 +355,7 @@ def test_each_queue_does_its_copy_of_a_batch(path: Path) -> None:
 # --- in the application's database ---------------------------------------------------------------
 
 
-def test_the_applications_own_connection(path: Path) -> None:
+def test_an_inbox_works_on_the_applications_own_connection(path: Path) -> None:
     for own in (sqlite3.connect(path), sqlite3.connect(path, isolation_level=None)):
         own.execute("CREATE TABLE IF NOT EXISTS payments (id TEXT)")
         own.commit()
@@ -432,7 +432,7 @@ def test_a_clock_that_goes_back_keeps_nothing_waiting(
 # --- what can be wrong ----------------------------------------------------------------------------
 
 
-def test_files_that_are_no_inbox(tmp_path: Path) -> None:
+def test_an_unusable_file_is_an_inbox_error(tmp_path: Path) -> None:
     garbage = tmp_path / "garbage.db"
     garbage.write_bytes(b"this is not a database" * 100)
     with pytest.raises(InboxError, match=r"garbage\.db.*not a database"):
@@ -441,7 +441,7 @@ def test_files_that_are_no_inbox(tmp_path: Path) -> None:
         Inbox(tmp_path / "missing" / "inbox.db")
 
 
-def test_a_newer_programs_inbox(path: Path) -> None:
+def test_a_newer_programs_inbox_is_refused(path: Path) -> None:
     Inbox(path).close()
     with sqlite3.connect(path) as db:
         db.execute("UPDATE ciphermq_inbox_schema SET version = 9")
@@ -450,7 +450,7 @@ def test_a_newer_programs_inbox(path: Path) -> None:
         Inbox(path)
 
 
-def test_a_file_that_another_process_keeps_locked(path: Path) -> None:
+def test_a_locked_file_is_an_error_only_while_it_is_locked(path: Path) -> None:
     with Inbox(path, timeout=0.05) as inbox:
         (batch,) = admit(inbox, arrival())
         other = sqlite3.connect(path, isolation_level=None)
@@ -462,7 +462,7 @@ def test_a_file_that_another_process_keeps_locked(path: Path) -> None:
         assert inbox.apply(batch, lambda _: None)
 
 
-def test_the_file_is_its_owners(path: Path) -> None:
+def test_the_inbox_file_is_private(path: Path) -> None:
     Inbox(path).close()
     assert path.stat().st_mode & 0o777 == 0o600
 
@@ -479,7 +479,7 @@ def do(inbox: Inbox, *arrivals: UnsealedBatch) -> None:
 
 
 @pytest.mark.parametrize("store_payloads", [False, True])
-def test_what_is_done_is_known_for_ever(path: Path, store_payloads: bool) -> None:
+def test_done_messages_are_remembered_for_ever_by_default(path: Path, store_payloads: bool) -> None:
     now = 1e9
     with Inbox(path, store_payloads=store_payloads, clock=lambda: now) as inbox:
         do(inbox, arrival(made=now), arrival(made=now, sender=None))
@@ -634,7 +634,7 @@ def test_messages_that_nobody_signed_are_forgotten_by_when_they_came(path: Path)
         do(inbox, arrival(1, sender=None))
 
 
-def test_a_memory_that_is_too_short(path: Path) -> None:
+def test_a_remember_of_less_than_a_day_is_refused(path: Path) -> None:
     with pytest.raises(UsageError, match=r"86400.*3600"):
         Inbox(path, remember=3600)
 
@@ -680,7 +680,7 @@ _FORMER_TABLES = """
 """
 
 
-def test_an_inbox_of_the_first_version(path: Path) -> None:
+def test_a_version_1_inbox_is_migrated_and_repeats_nothing(path: Path) -> None:
     """What it knew is known; what it had forgotten by its rule of 31 days is refused."""
     now = time.time()
     whole, part, v1 = (
@@ -713,7 +713,7 @@ def test_an_inbox_of_the_first_version(path: Path) -> None:
     old.close()
 
 
-def test_an_inbox_of_the_first_version_under_a_clock_that_was_set_back(path: Path) -> None:
+def test_a_version_1_inbox_repeats_nothing_after_the_clock_was_set_back(path: Path) -> None:
     """It forgot by the clock of that time, which its newest row tells."""
     now = time.time()
     with sqlite3.connect(path) as db:
@@ -1019,7 +1019,7 @@ class ExactlyOnce(RuleBasedStateMachine):
 TestExactlyOnce = ExactlyOnce.TestCase
 
 
-def test_its_file_is_closed_to_others_before_anything_is_in_it(
+def test_inbox_files_are_private_from_their_creation(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Whoever opened it in a moment when it was open to all could read on for ever."""

@@ -7,7 +7,7 @@ import asyncio
 from ciphermq.client.connection.fetch_cache import FetchCache
 
 
-async def test_what_was_asked_for_before_a_change_is_not_kept() -> None:
+async def test_a_key_fetched_before_its_invalidation_is_not_cached() -> None:
     answered = asyncio.Event()
     answers = iter(["old", "new"])
 

@@ -390,7 +390,7 @@ async def test_a_new_identity_that_only_sends_hears_of_no_hard_limit(
     assert not levels(caplog, "")
 
 
-async def test_the_hard_limit_ends_that_with_an_error_in_the_log(
+async def test_the_hard_limit_deletes_a_waiting_messages_key_and_logs_an_error(
     scene: Scene, caplog: Logs
 ) -> None:
     first = await scene.recorded()

@@ -157,7 +157,7 @@ async def test_a_stuck_key_stops_others_only_when_it_fills_the_prefetch(
     assert await take(bob, 9) == [*(f"a{n}" for n in range(8)), "b4"]
 
 
-async def test_large_payloads_are_not_fetched_beyond_the_prefetch_s_bytes(
+async def test_large_payloads_are_not_fetched_beyond_the_prefetchs_bytes(
     broker: Broker,
     bob: Client,
     worker: Worker,

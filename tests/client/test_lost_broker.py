@@ -241,7 +241,7 @@ async def test_with_the_list_no_queue_is_deleted(alice: Client, join: Join, lose
 
 
 @one_engine
-async def test_waiting_and_reserving_end(
+async def test_the_wait_for_missing_clients_and_their_reserved_names_expire(
     broker: Broker, bob: Client, mallory: Client, lose: Lose, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await bob.close()
@@ -294,7 +294,7 @@ async def test_what_was_removed_is_not_declared_again(
 
 
 @client_only
-async def test_a_client_remembers_only_so_many(
+async def test_a_client_remembers_a_bounded_number_of_declarations(
     broker: Broker, alice: Client, lose: Lose, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(store_changes, "MAX_DECLARATIONS", 2)

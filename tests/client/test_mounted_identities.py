@@ -166,7 +166,9 @@ def test_a_state_that_cannot_be_read_is_not_taken_for_an_empty_one(
         Identity.load(mount("alice"))
 
 
-def test_the_modes_of_kubernetes(deployment: Deployment, mount: Mount) -> None:
+def test_kubernetes_file_modes_are_accepted_unless_everybody_can_read(
+    deployment: Deployment, mount: Mount
+) -> None:
     alice = Identity.load(mount("alice"))
     alice.accept(record_of(deployment, "bob"), "bob", now_ms())
     alice.rotate_key(now_ms())

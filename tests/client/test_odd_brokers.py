@@ -117,7 +117,7 @@ async def test_a_broker_that_stalls_before_its_hello_is_waited_for(
         odd.stop()
 
 
-async def test_a_broker_that_never_answers(deployment: Deployment) -> None:
+async def test_requests_time_out_at_a_broker_that_never_answers(deployment: Deployment) -> None:
     async with odd_broker(deployment, request_timeout=0.3) as (_, alice):
         waits: list[Awaitable[object]] = [
             alice.status(),
@@ -145,7 +145,7 @@ async def test_a_receiver_that_gets_no_answer_goes_on_trying(deployment: Deploym
                 await messages.next()
 
 
-async def test_a_broker_that_answers_unknown_requests(deployment: Deployment) -> None:
+async def test_answers_to_unknown_requests_are_ignored(deployment: Deployment) -> None:
     def answer(link: FrameConnection, frame: Frame) -> None:
         if isinstance(frame, frames.Status):
             link.send(frames.Ok(request=frame.request + 5, result="nobody asked"))
@@ -158,7 +158,7 @@ async def test_a_broker_that_answers_unknown_requests(deployment: Deployment) ->
         assert await alice.status() == {"server": {}}
 
 
-async def test_a_broker_whose_rows_are_no_maps(deployment: Deployment) -> None:
+async def test_malformed_rows_from_a_broker_raise_our_own_errors(deployment: Deployment) -> None:
     def answer(link: FrameConnection, frame: Frame) -> None:
         if isinstance(frame, frames.List):
             link.send(frames.Ok(request=frame.request, result=[{}]))
@@ -204,7 +204,7 @@ async def test_a_brokers_error_code_selects_the_class(deployment: Deployment) ->
             await alice.purge("q")
 
 
-async def test_a_broker_that_closes_with_a_reason(deployment: Deployment) -> None:
+async def test_a_brokers_reason_for_closing_is_in_the_error(deployment: Deployment) -> None:
     def answer(link: FrameConnection, frame: Frame) -> None:
         if isinstance(frame, frames.Purge):
             link.close("enough of you", "access-refused")
@@ -240,7 +240,7 @@ async def test_reconnects_back_off_if_each_connection_is_to_be_replaced(
         assert len(odd.links) < 20
 
 
-async def test_a_broker_that_closes_after_hello(deployment: Deployment) -> None:
+async def test_a_close_after_hello_fails_connect_with_its_reason(deployment: Deployment) -> None:
     odd = Odd(deployment)
     url = odd.start()
     odd.answer = lambda link, frame: link.close("not today", "unavailable")
@@ -249,7 +249,7 @@ async def test_a_broker_that_closes_after_hello(deployment: Deployment) -> None:
     odd.stop()
 
 
-async def test_a_broker_that_returns_a_batch_twice(deployment: Deployment) -> None:
+async def test_a_batch_that_is_returned_twice_causes_a_reconnect(deployment: Deployment) -> None:
     """The second answer is a fault: the client ends the connection, and sends the rest again."""
     alice_record = deployment.load("alice").key_record
     published = 0
@@ -272,7 +272,9 @@ async def test_a_broker_that_returns_a_batch_twice(deployment: Deployment) -> No
         assert len(odd.links) == 2
 
 
-async def test_a_broker_that_cancels_a_consumer(deployment: Deployment) -> None:
+async def test_a_receiver_raises_when_the_broker_cancels_its_consumer(
+    deployment: Deployment,
+) -> None:
     def answer(link: FrameConnection, frame: Frame) -> None:
         if isinstance(frame, frames.KeyGet):
             link.send(frames.Error(request=frame.request, code="not-found"))
@@ -322,7 +324,7 @@ async def test_bytes_that_are_no_batch_go_to_the_dead_letters(deployment: Deploy
 
 
 @pytest.mark.parametrize("result", [1 << 40, [0] * 9, "text", None], ids=repr)
-async def test_a_broker_that_answers_with_the_wrong_type(
+async def test_an_answer_of_the_wrong_type_is_a_protocol_error(
     deployment: Deployment, result: object
 ) -> None:
     def answer(link: FrameConnection, frame: Frame) -> None:
@@ -407,7 +409,7 @@ def _nothing(link: FrameConnection) -> None:
     ("then", "said"),
     [(_more_than_its_credit, "credit"), (_nothing, "none")],
 )
-async def test_a_broker_that_delivers_too_much_or_nothing(
+async def test_excess_or_empty_deliveries_close_the_connection(
     deployment: Deployment, then: Callable[[FrameConnection], None], said: str
 ) -> None:
     ends: list[frames.Close] = []
@@ -423,7 +425,9 @@ async def test_a_broker_that_delivers_too_much_or_nothing(
     assert said in ends[0].reason
 
 
-async def test_a_broker_that_delivers_more_than_is_fetched(deployment: Deployment) -> None:
+async def test_more_deliveries_than_were_fetched_close_the_connection(
+    deployment: Deployment,
+) -> None:
     def more(link: FrameConnection, frame: Frame) -> None:
         if isinstance(frame, frames.Fetch):
             for tag in range(1, 5):

@@ -140,7 +140,9 @@ def test_nothing_is_promised_where_with_begins_no_transaction(path: Path) -> Non
 @pytest.mark.parametrize(
     ("autocommit", "advice"), [(True, "autocommit=True"), (False, "autocommit=False")]
 )
-def test_the_autocommit_of_newer_pythons(path: Path, autocommit: bool, advice: str) -> None:
+def test_the_autocommit_attribute_of_newer_pythons_is_refused_with_advice(
+    path: Path, autocommit: bool, advice: str
+) -> None:
     options: dict[str, Any] = {"autocommit": autocommit}
     own = sqlite3.connect(path, **options)
     with pytest.raises(UsageError, match=advice):
@@ -161,7 +163,7 @@ async def test_a_transaction_that_stays_open_stops_nobody(
             assert relay.confirmed == 1
 
 
-async def test_a_source_is_read_on_where_it_was_left(path: Path) -> None:
+async def test_a_sources_position_is_stored_with_its_messages(path: Path) -> None:
     lines = [b"line %d\n" % number for number in range(100)]
     for start in range(0, 100, 30):
         with Outbox(path) as outbox:
@@ -260,7 +262,7 @@ async def test_an_outbox_has_one_relay(alice: Client, bob: Client, path: Path) -
         assert await alice.drain(outbox) == 0
 
 
-async def test_an_outbox_in_memory_is_no_use(alice: Client) -> None:
+async def test_an_outbox_in_memory_cannot_be_relayed(alice: Client) -> None:
     outbox = Outbox(sqlite3.connect(":memory:"))
     with pytest.raises(UsageError, match="memory"):
         alice.relay(outbox)
@@ -485,7 +487,7 @@ async def test_drain_ends_at_its_limit(broker: Broker, join: Join, bob: Client, 
             assert await alice.drain(outbox, limit=20) == 1
 
 
-async def test_a_queue_that_stays_full_is_the_reason(
+async def test_a_drain_that_times_out_on_a_full_queue_raises_queue_full(
     broker: Broker, alice: Client, bob: Client, path: Path
 ) -> None:
     await bob.declare_queue("small", max_messages=1)
@@ -587,7 +589,7 @@ def after(method: Any, calls: int) -> Callable[..., Any]:
     ],
 )
 @pytest.mark.extended
-async def test_killed_anywhere_it_sends_the_same_bytes_again(
+async def test_an_interrupted_relay_resends_so_that_each_message_is_stored_once(
     monkeypatch: pytest.MonkeyPatch,
     broker: Broker,
     join: Join,

@@ -93,7 +93,7 @@ async def test_messages_that_were_retried_one_by_one_can_fail_together(
     assert worker.handled == list(zip(sent, [b"1", b"2", b"3"], strict=True))
 
 
-async def test_what_ends_a_failed_payload(
+async def test_a_failed_payload_is_kept_until_it_is_done_expired_or_forgotten(
     calendar: Calendar, alice: Client, bob: Client, inbox: Inbox, make_outbox: MakeOutbox
 ) -> None:
     await bob.declare_queue("unread")

@@ -37,7 +37,7 @@ def reopened(keys: SealingKeys) -> SealingKeys:
     return SealingKeys(keys.directory, None)
 
 
-def test_the_first_key(keys: SealingKeys) -> None:
+def test_the_first_key_is_current_and_stored_privately(keys: SealingKeys) -> None:
     assert keys.current.suite is Suite.X25519
     assert list(keys.keyring) == [keys.current]
     modes = {
@@ -200,7 +200,7 @@ def test_a_lost_key_is_reported_at_the_start(keys: SealingKeys) -> None:
         ('{"current": "00000000000000000000000000000000", "format": 2}', "format 2"),
     ],
 )
-def test_a_damaged_state(keys: SealingKeys, text: str, named: str) -> None:
+def test_a_damaged_state_file_is_reported(keys: SealingKeys, text: str, named: str) -> None:
     path = keys.directory / "keys.json"
     path.write_text(text)
     with pytest.raises(IdentityError, match=named):

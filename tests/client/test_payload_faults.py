@@ -35,7 +35,7 @@ MIB = 1 << 20
 Read = Callable[[object, int, int], Awaitable[bytes]]
 
 
-async def test_one_of_several_workers_gets_all_of_it(
+async def test_each_payload_goes_whole_to_one_of_several_workers(
     broker: Broker, alice: Client, bob: Client, join: Callable[..., Awaitable[Client]]
 ) -> None:
     await bob.declare_queue("scans")
@@ -203,7 +203,7 @@ async def test_a_chunk_with_another_sender_mark_or_content_is_refused(
 
 
 @client_only
-async def test_a_broker_that_can_not_read_now_is_asked_again(
+async def test_a_broker_that_cannot_read_now_is_asked_again(
     broker: Broker, alice: Client, bob: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await alice.sender("bob").send(data := os.urandom(2 * MIB))
@@ -339,7 +339,7 @@ async def test_a_file_that_nobody_can_go_on_with_leaves_nothing(
     await broker.until_payloads(0)
 
 
-async def test_the_next_member_of_a_group_gets_all_of_it(
+async def test_the_next_member_of_a_group_gets_an_unacked_payload_whole(
     broker: Broker, alice: Client, bob: Client
 ) -> None:
     await alice.register_key()
@@ -383,7 +383,9 @@ async def test_a_stream_that_breaks_leaves_nothing(
     await broker.holds("bob", 0, 0)
 
 
-async def test_a_broker_has_a_limit(deployment: Deployment, engine: Engine) -> None:
+async def test_a_payload_over_the_brokers_limit_is_refused(
+    deployment: Deployment, engine: Engine
+) -> None:
     async with (
         running_broker(deployment, on=engine, limits={"max_payload_mb": 2}) as broker,
         connect(broker.url, identity=deployment.load("alice")) as alice,

@@ -241,7 +241,9 @@ async def test_dead_letters_keep_their_payload(
     assert message.payload == data
 
 
-async def test_each_queue_has_the_whole(broker: Broker, alice: Client, bob: Client) -> None:
+async def test_each_bound_queue_gets_the_whole_payload(
+    broker: Broker, alice: Client, bob: Client
+) -> None:
     await alice.register_key()
     await alice.declare_exchange("scans", "fanout")
     for queue in ("archive", "print"):

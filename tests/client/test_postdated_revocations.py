@@ -43,7 +43,7 @@ def assert_only_revocations_count(made: Deployment, verifier: ChainVerifier) -> 
         verifier.check_not_revoked(certificate_of(made, "eve"))
 
 
-async def test_they_outlast_a_brokers_restart(made: Deployment) -> None:
+async def test_postdated_revocations_outlast_a_brokers_restart(made: Deployment) -> None:
     made.load("alice").install_crl(revoking(made, "eve").der)
     async with running_broker(made, on=taking_crls()) as broker:
         async with connect(broker.url, identity=made.load("alice")) as alice:
@@ -52,7 +52,9 @@ async def test_they_outlast_a_brokers_restart(made: Deployment) -> None:
         assert_only_revocations_count(made, broker.server._tls.verifier())
 
 
-async def test_a_backup_has_those_that_were_forwarded(made: Deployment, tmp_path: Path) -> None:
+async def test_a_backup_has_the_postdated_revocations_that_were_forwarded(
+    made: Deployment, tmp_path: Path
+) -> None:
     made.load("alice").install_crl(revoking(made, "eve").der)
     async with (
         running_broker(made, on=taking_crls()) as broker,
@@ -66,7 +68,9 @@ async def test_a_backup_has_those_that_were_forwarded(made: Deployment, tmp_path
         assert_only_revocations_count(made, broker.server._tls.verifier())
 
 
-def test_an_export_has_them_until_a_later_crl_does(made: Deployment, tmp_path: Path) -> None:
+def test_an_export_has_postdated_revocations_until_a_later_crl_does(
+    made: Deployment, tmp_path: Path
+) -> None:
     alice = made.load("alice")
     alice.install_crl(revoking(made, "eve").der)
     enrol.import_identity(bundle.unpack(enrol.export(alice.path)), tmp_path / "copy", now_ms())
@@ -76,7 +80,7 @@ def test_an_export_has_them_until_a_later_crl_does(made: Deployment, tmp_path: P
 
 
 @pytest.mark.needs("amqp")
-def test_a_folder_of_records_has_them(made: Deployment, tmp_path: Path) -> None:
+def test_a_folder_of_records_has_postdated_revocations(made: Deployment, tmp_path: Path) -> None:
     from ciphermq.amqp.records import export_records, source_of
 
     alice, bob = made.load("alice"), made.load("bob")
@@ -97,7 +101,7 @@ def shake_hands(client: ssl.SSLContext, server: ssl.SSLContext) -> None:
 
 
 @pytest.mark.needs("zmq")
-def test_running_zeromq_contexts_count_them(made: Deployment) -> None:
+def test_running_zeromq_contexts_apply_postdated_revocations(made: Deployment) -> None:
     from ciphermq.zmq import client_context, server_context
 
     tls, crl = load_server_settings(made.config).tls, made.server_dir / files.CRL

@@ -207,7 +207,7 @@ def test_new_batches_are_taken_after_all_clocks_were_ahead(
     assert replayed.nacked == ["batch-too-old"]
 
 
-async def test_workers_share_it_and_plain_acks_are_remembered(
+async def test_workers_share_an_inbox_and_plain_acks_are_remembered(
     alice: Client, bob: Client, join: Join, inbox: PostgresInbox, pool: Any, database: Database
 ) -> None:
     texts = sorted(f"{number:03}" for number in range(120))
@@ -262,7 +262,7 @@ async def test_the_event_loop_runs_while_the_database_keeps_the_inbox_waiting(
     assert (await bob.queue_info("bob"))["messages_unacked"] == 0
 
 
-async def test_threads_of_a_blocking_receiver_share_it(
+async def test_threads_of_a_blocking_receiver_share_an_inbox(
     alice: Client,
     bob: Client,
     broker: Broker,

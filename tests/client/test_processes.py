@@ -82,7 +82,7 @@ with ciphermq.sync.connect(identity="alice") as alice, alice.sender("bob") as se
     )
 
 
-def test_a_fork_of_an_event_loop(run: Run) -> None:
+def test_a_fork_inside_an_event_loop_leaves_the_parents_client_working(run: Run) -> None:
     assert (
         run("""
 async def main():
@@ -160,7 +160,7 @@ print(status_of(child))
     )
 
 
-def test_a_thread_that_outlives_the_main_thread(run: Run) -> None:
+def test_a_thread_that_outlives_the_main_thread_can_send(run: Run) -> None:
     assert (
         run("""
 alice = ciphermq.sync.connect(identity="alice")
@@ -183,7 +183,7 @@ threading.Thread(target=work).start()
     )
 
 
-def test_closed_at_the_very_end(run: Run) -> None:
+def test_a_client_can_be_closed_at_interpreter_exit(run: Run) -> None:
     """By `atexit`, by the garbage collector, or never."""
     assert (
         run("""
@@ -214,7 +214,7 @@ posted = [never_closed.sender.post("x") for _ in range(100)]
     )
 
 
-def test_another_event_loop(run: Run) -> None:
+def test_a_client_refuses_calls_from_another_event_loop(run: Run) -> None:
     assert (
         run("""
 async def connect():
@@ -240,7 +240,7 @@ asyncio.run(client.close())
     )
 
 
-def test_what_a_client_imports(run: Run) -> None:
+def test_a_client_imports_no_needless_package(run: Run) -> None:
     """The first `connect` waits for it."""
     assert (
         run("""
@@ -264,7 +264,7 @@ print(sorted({"cryptography", "msgspec", "ciphermq.client.client"} & set(sys.mod
     assert (ended.stdout, ended.stderr) == ("[]\n", "")
 
 
-def test_under_gevent(run: Run) -> None:
+def test_the_blocking_client_works_under_gevent(run: Run) -> None:
     """Greenlets share clients, and go on while one of them waits."""
     pytest.importorskip("gevent")
     assert (

@@ -21,7 +21,7 @@ def test_an_unknown_name_is_an_attribute_error() -> None:
         assert not hasattr(module, "nonsense")
 
 
-def test_importing_it_imports_nothing_heavy() -> None:
+def test_importing_ciphermq_imports_nothing_heavy() -> None:
     heavy = "{'asyncio', 'cryptography', 'sqlite3', 'uvloop', 'ssl', 'msgspec'}"
     code = f"import sys, ciphermq, ciphermq.client; print(sorted({heavy} & set(sys.modules)))"
     found = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)

@@ -131,7 +131,7 @@ async def test_a_receipt_waits_while_messages_keep_being_settled(
     assert sent == covered
 
 
-async def test_each_named_receiver_owes_one(
+async def test_each_named_receiver_owes_a_receipt(
     alice: Client, bob: Client, carol: Client, inbox: Inbox, make_outbox: MakeOutbox
 ) -> None:
     stored = make_outbox(receipts=EAGER)
@@ -144,7 +144,7 @@ async def test_each_named_receiver_owes_one(
     assert len(stored.outbox.state(sent).receipts) == 2
 
 
-async def test_a_named_queue_and_a_group_owe_one(
+async def test_a_named_queue_or_a_group_owes_only_one_receipt(
     alice: Client, bob: Client, carol: Client, inbox: Inbox, make_outbox: MakeOutbox
 ) -> None:
     await alice.register_key()
@@ -560,7 +560,7 @@ async def test_a_proof_verifies_offline(
 
 
 @pytest.mark.embedded_only("rules are the server's")
-async def test_the_access_rule_of_the_guide(
+async def test_the_guides_access_rule_lets_receipts_through(
     deployment: Deployment, inbox: Inbox, tmp_path: Path
 ) -> None:
     rules = [

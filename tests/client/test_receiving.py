@@ -377,7 +377,7 @@ async def test_stopping_lets_handlers_finish_and_cancelling_does_not(
 
 
 @client_only
-async def test_nothing_comes_within_the_timeout(bob: Client) -> None:
+async def test_next_raises_wait_timeout_when_nothing_arrives(bob: Client) -> None:
     with pytest.raises(WaitTimeout, match=r"'bob'.* 0\.1 s.* up"):
         async with bob.receiver(timeout=0.1) as messages:
             await messages.next()
@@ -453,13 +453,15 @@ async def test_a_receiver_takes_over_from_one_of_its_name(
             pass
 
 
-async def test_a_queue_that_is_not_there(bob: Client) -> None:
+async def test_receiving_from_a_missing_queue_is_refused(bob: Client) -> None:
     with pytest.raises(AccessRefused, match="nowhere"):
         async with bob.receiver("nowhere", timeout=60) as messages:
             await messages.next()
 
 
-async def test_a_queue_that_goes_away(broker: Broker, bob: Client) -> None:
+async def test_a_waiting_receiver_raises_when_its_queue_is_deleted(
+    broker: Broker, bob: Client
+) -> None:
     await bob.declare_queue("work")
     async with bob.receiver("work", timeout=60) as messages:
         waiting = asyncio.create_task(messages.next())
@@ -629,7 +631,7 @@ async def test_a_waiting_handler_flushes_the_acks_of_others(
 
 
 @client_only
-async def test_a_receiver_that_can_not_be_closed_leaves_the_rest_in_order(
+async def test_a_receiver_that_cannot_be_closed_leaves_the_rest_in_order(
     monkeypatch: pytest.MonkeyPatch, alice: Client, bob: Client, join: Join, tmp_path: Path
 ) -> None:
     """An Inbox on a full disk must not cost what is being sent."""

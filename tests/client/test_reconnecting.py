@@ -363,7 +363,7 @@ async def test_an_interrupted_program_does_not_wait_for_confirmations(
             await posted
 
 
-async def test_a_program_that_cancels_all_tasks_there_are(
+async def test_a_client_keeps_working_after_all_tasks_are_cancelled(
     broker: Broker, alice: Client, bob: Client
 ) -> None:
     """As many do on a signal, and then say goodbye: with what is left the client goes on."""
@@ -390,7 +390,7 @@ async def test_a_program_that_cancels_all_tasks_there_are(
     await receiver.close()
 
 
-async def test_a_program_that_cancels_all_tasks_while_the_broker_is_down(
+async def test_a_client_reconnects_after_its_tasks_are_cancelled_in_an_outage(
     broker: Broker, alice: Client, bob: Client
 ) -> None:
     sender = alice.sender("bob")

@@ -49,7 +49,7 @@ def last_chunk_first(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.usefixtures("last_chunk_first")
-async def test_a_wrong_chunk(
+async def test_the_refusal_of_a_wrong_chunk_tells_the_broker_only_its_code(
     nacks: list[tuple[str, str]],
     broker: Broker,
     alice: Client,
@@ -64,7 +64,7 @@ async def test_a_wrong_chunk(
     assert hashlib.sha256(content).hexdigest() in caplog.text  # the receiver's own log has it
 
 
-async def test_refusals_of_the_receiver_and_of_its_inbox(
+async def test_refusals_of_receiver_and_inbox_tell_the_broker_only_their_codes(
     nacks: list[tuple[str, str]],
     alice: Client,
     bob: Client,

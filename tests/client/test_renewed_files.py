@@ -40,7 +40,7 @@ def der(certificate: x509.Certificate) -> bytes:
 # --- what is taken over ---------------------------------------------------------------------------
 
 
-def test_nothing_new_is_nothing_to_take_over(alice: Identity) -> None:
+def test_refresh_changes_nothing_if_no_file_is_new(alice: Identity) -> None:
     before = alice.signer, alice.verifier
     assert not alice.refresh()
     assert (alice.signer, alice.verifier) == before

@@ -90,7 +90,7 @@ async def test_only_the_client_that_was_asked_answers(
 
 
 @short_timeouts
-async def test_no_reply_in_time(broker: Broker, alice: Client, bob: Client) -> None:
+async def test_an_unanswered_request_times_out(broker: Broker, alice: Client, bob: Client) -> None:
     with pytest.raises(WaitTimeout, match=r"'bob'.* 3 s.*answered"):
         await alice.request("bob", "?", timeout=3)
     assert len(await bob.fetch()) == 1
@@ -108,7 +108,7 @@ async def test_a_late_reply_is_no_error(broker: Broker, alice: Client, bob: Clie
 
 
 @pytest.mark.differs("`max_messages`")
-async def test_an_inbox_that_stays_full_is_the_reason(
+async def test_a_requests_timeout_names_a_full_inbox(
     broker: Broker, alice: Client, bob: Client
 ) -> None:
     await bob.register_key()
@@ -121,7 +121,9 @@ async def test_an_inbox_that_stays_full_is_the_reason(
 
 
 @short_timeouts
-async def test_a_lost_connection_is_the_reason(broker: Broker, alice: Client, bob: Client) -> None:
+async def test_a_requests_timeout_names_a_lost_connection(
+    broker: Broker, alice: Client, bob: Client
+) -> None:
     async with answering(bob, echo):
         await alice.request("bob", "?", timeout=60)
     await broker.stop()
@@ -153,7 +155,7 @@ async def test_nobody_declares_the_reply_queue_of_another(bob: Client) -> None:
 
 
 @client_only
-async def test_what_can_not_be_asked(alice: Client) -> None:
+async def test_a_request_with_a_wrong_receiver_or_timeout_is_refused(alice: Client) -> None:
     for to, seconds in (("bob", 0.0), ("bob", float("inf")), ("b b", 1.0)):
         with pytest.raises(UsageError):
             await alice.request(to, "?", timeout=seconds)
@@ -184,7 +186,7 @@ async def test_a_deleted_reply_queue_is_made_anew(
         assert (await alice.request("bob", "2", timeout=60)).text == "2"
 
 
-async def test_reply_queues_of_the_dead_are_deleted(
+async def test_reply_queues_without_a_consumer_are_deleted(
     broker: Broker, alice: Client, bob: Client
 ) -> None:
     context = broker.server.context
@@ -200,7 +202,7 @@ async def test_reply_queues_of_the_dead_are_deleted(
 
 
 @short_timeouts
-def test_without_async() -> None:
+def test_the_blocking_client_can_request_and_reply() -> None:
     with (
         TemporaryBroker() as broker,
         broker.connect_sync("bob") as bob,

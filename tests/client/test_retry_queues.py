@@ -72,7 +72,7 @@ async def next_of(client: Client, queue: str) -> Message:
 
 
 @pytest.mark.parametrize("queue", ["work", None])
-async def test_its_receipt_counts_and_another_copy_has_no_effect(
+async def test_a_retry_queues_receipt_counts_and_another_copy_has_no_effect(
     alice: Client, bob: Client, stored: AnyInbox, tmp_path: Path, queue: str | None
 ) -> None:
     once = Receipts(resend_after=3600)

@@ -47,7 +47,7 @@ async def removal_that_the_broker_has_lost(
         return await alice.groups.remove(GROUP, "bob")
 
 
-async def test_a_new_group_key_is_not_wrapped_for_the_owner_s_stolen_key(
+async def test_a_new_group_key_is_not_wrapped_for_the_owners_stolen_key(
     deployment: Deployment, alice: Client
 ) -> None:
     await alice.groups.create(GROUP)

@@ -281,7 +281,7 @@ async def test_a_silent_broker_has_not_refused_an_expired_client(tmp_path: Path)
     assert raised.value.temporary
 
 
-async def test_what_has_expired_can_do_nothing_but_ask(tmp_path: Path) -> None:
+async def test_an_expired_client_is_admitted_only_for_its_renewal(tmp_path: Path) -> None:
     made = enrolled_deployment(tmp_path, ["alice"], days_ago=1)
     for name, days in {"expired": 40, "long-expired": 61, "early": -1, "revoked": 40}.items():
         made.add(name, at_ms=ago(days), lifetime=30 * DAY_MS // 1000)

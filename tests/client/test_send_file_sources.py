@@ -58,13 +58,15 @@ async def received(bob: Client) -> list[bytes]:
 
 
 @pytest.mark.parametrize("path", ["/proc/version", "/proc/sys/kernel/ostype"])
-async def test_a_file_that_states_no_size(alice: Client, bob: Client, path: str) -> None:
+async def test_a_file_that_states_no_size_is_sent_whole(
+    alice: Client, bob: Client, path: str
+) -> None:
     await alice.sender("bob").send_file(path)
     assert await received(bob) == [await asyncio.to_thread(Path(path).read_bytes)]
 
 
 @pytest.mark.parametrize("stated", [0, SIZE - 1, SIZE + 1])
-async def test_a_large_file_that_states_a_wrong_size(
+async def test_a_large_file_that_states_a_wrong_size_is_sent_whole(
     alice: Client, bob: Client, large: Path, monkeypatch: pytest.MonkeyPatch, stated: int
 ) -> None:
     real = content.FileContent._state
@@ -74,7 +76,7 @@ async def test_a_large_file_that_states_a_wrong_size(
 
 
 @pytest.mark.parametrize("buffering", [0, -1])
-async def test_a_non_blocking_pipe_whose_writer_pauses(
+async def test_a_non_blocking_pipe_whose_writer_pauses_is_sent_whole(
     alice: Client, bob: Client, monkeypatch: pytest.MonkeyPatch, buffering: int
 ) -> None:
     reading, writing = os.pipe()

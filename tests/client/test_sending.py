@@ -177,7 +177,9 @@ async def test_an_older_broker_gets_only_what_it_takes(
 
 
 @client_only
-async def test_many_messages_of_all_kinds(broker: Broker, alice: Client, bob: Client) -> None:
+async def test_send_many_takes_bytes_text_and_outgoing_messages(
+    broker: Broker, alice: Client, bob: Client
+) -> None:
     reported: list[int] = []
     messages = [b"one", "two", bytearray(b"three"), OutgoingMessage(b"four", {"n": "4"})]
     assert await alice.sender("bob").send_many(messages, progress=reported.append) == 4
@@ -185,9 +187,7 @@ async def test_many_messages_of_all_kinds(broker: Broker, alice: Client, bob: Cl
     assert await received(bob, 4) == [b"one", b"two", b"three", b"four"]
 
 
-async def test_many_are_cut_into_batches_by_size(
-    broker: Broker, alice: Client, bob: Client
-) -> None:
+async def test_send_many_cuts_batches_by_size(broker: Broker, alice: Client, bob: Client) -> None:
     reported: list[int] = []
     payloads = [b"%06d" % number * 100 for number in range(3000)]
     sender = alice.sender("bob", batch_bytes=100_000)
@@ -199,7 +199,7 @@ async def test_many_are_cut_into_batches_by_size(
 
 
 @client_only
-async def test_many_come_from_an_asynchronous_source(alice: Client, bob: Client) -> None:
+async def test_send_many_reads_an_asynchronous_source(alice: Client, bob: Client) -> None:
     async def source() -> AsyncIterator[bytes]:
         for number in range(2500):
             if number % 1000 == 0:
@@ -259,14 +259,14 @@ async def test_when_the_source_fails_what_went_before_counts(alice: Client, bob:
 
 
 @client_only
-async def test_the_one_that_is_too_large_is_named(alice: Client, bob: Client) -> None:
+async def test_send_many_names_the_message_that_is_too_large(alice: Client, bob: Client) -> None:
     payloads = [b"x"] * 1500 + [b"x" * limits.MAX_PLAINTEXT]
     with pytest.raises(BatchTooLarge, match="message 1501: "):
         await alice.sender("bob").send_many(payloads)
 
 
 @client_only
-async def test_the_first_failure_ends_it(alice: Client, bob: Client) -> None:
+async def test_send_many_stops_at_the_first_failure(alice: Client, bob: Client) -> None:
     taken = 0
 
     def source() -> Iterator[bytes]:
@@ -284,7 +284,7 @@ async def test_the_first_failure_ends_it(alice: Client, bob: Client) -> None:
 
 
 @client_only
-async def test_what_has_come_goes_while_its_source_waits(
+async def test_messages_are_sent_while_their_source_waits(
     broker: Broker, alice: Client, bob: Client
 ) -> None:
     async def source() -> AsyncIterator[list[bytes | OutgoingMessage]]:
@@ -378,7 +378,7 @@ async def test_a_message_that_is_too_large_is_refused_before_anything_else(alice
         await alice.sender("nobody").send(b"x", headers={"x": "x" * limits.MAX_PROPERTIES})
 
 
-async def test_nobody_of_that_name(alice: Client) -> None:
+async def test_sending_to_an_unknown_receiver_raises(alice: Client) -> None:
     with pytest.raises(UnknownReceiver, match="'carol'"):
         await alice.sender("carol").send(b"x")
 

@@ -46,7 +46,9 @@ def texts(messages: list[Message]) -> list[str]:
 
 @pytest.mark.usefixtures("orders")
 @pytest.mark.parametrize("prefetch", [1, 2, 1000])
-async def test_each_gets_its_own_in_order(broker: Broker, bob: Client, prefetch: int) -> None:
+async def test_each_subscription_gets_its_own_messages_in_order(
+    broker: Broker, bob: Client, prefetch: int
+) -> None:
     await bob.declare_exchange("news", "fanout")
     bindings = [("orders", "eu.#"), ("orders", "us.#"), ("orders", "eu.fr"), ("news", "")]
     receivers = [await bob.subscribe(*each, prefetch=prefetch) for each in bindings]
@@ -76,7 +78,9 @@ async def test_a_subscription_that_nobody_reads_takes_nothing(bob: Client) -> No
 @pytest.mark.usefixtures("orders")
 @pytest.mark.parametrize("limit", [1, None])
 @client_only
-async def test_one_that_has_finished_holds_nothing_up(bob: Client, limit: int | None) -> None:
+async def test_a_finished_subscription_does_not_block_its_sibling(
+    bob: Client, limit: int | None
+) -> None:
     one = await bob.subscribe("orders", "eu.#", limit=limit, prefetch=2)
     rest = await bob.subscribe("orders", "us.#", prefetch=4)
     await publish(bob, *["eu.de"] * 10, "us.ny")
@@ -90,7 +94,9 @@ async def test_one_that_has_finished_holds_nothing_up(bob: Client, limit: int | 
 
 @pytest.mark.usefixtures("orders")
 @client_only
-async def test_a_later_one_takes_over_what_was_prefetched(broker: Broker, bob: Client) -> None:
+async def test_a_later_subscription_takes_over_its_prefetched_messages(
+    broker: Broker, bob: Client
+) -> None:
     eu, us = [await bob.subscribe("orders", key) for key in ("eu.#", "us.#")]
     await publish(bob, "eu.de", "us.ny", "eu.de", "us.ny")
     async with eu:
@@ -102,7 +108,7 @@ async def test_a_later_one_takes_over_what_was_prefetched(broker: Broker, bob: C
 
 @pytest.mark.usefixtures("orders")
 @pytest.mark.parametrize("acked", [True, False])
-async def test_closing_one_requeues_its_own_and_leaves_the_others_in_flight(
+async def test_closing_a_subscription_requeues_only_its_own_messages(
     broker: Broker, bob: Client, acked: bool, caplog: pytest.LogCaptureFixture
 ) -> None:
     eu, us = [await bob.subscribe("orders", key) for key in ("eu.#", "us.#")]
@@ -181,7 +187,9 @@ async def test_closing_both_while_consumers_start_leaves_nothing_unacked(
 
 
 @pytest.mark.usefixtures("orders")
-async def test_they_go_on_after_a_lost_connection(broker: Broker, bob: Client) -> None:
+async def test_sibling_subscriptions_go_on_after_a_lost_connection(
+    broker: Broker, bob: Client
+) -> None:
     eu, us = [await bob.subscribe("orders", key) for key in ("eu.#", "us.#")]
     async with eu, us:
         await publish(bob, "us.ny", "us.ny", "eu.de", "eu.de")
@@ -202,7 +210,9 @@ async def test_the_key_is_registered_before_a_subscription_of_another_queue_retu
     assert (await bob.key_record("alice")).client == "alice"
 
 
-def test_without_async(deployment: Deployment, engine: Engine) -> None:
+def test_blocking_subscriptions_each_get_their_own_messages(
+    deployment: Deployment, engine: Engine
+) -> None:
     with (
         background_broker(deployment, on=engine) as broker,
         sync.connect(broker.url, identity=deployment.load("bob")) as bob,

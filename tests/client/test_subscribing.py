@@ -32,7 +32,9 @@ async def test_subscribing_takes_the_right_to_the_exchange(
         await alice.unsubscribe("news", "a.#")
 
 
-def test_without_async(deployment: Deployment, engine: Engine) -> None:
+def test_the_blocking_client_subscribes_and_unsubscribes(
+    deployment: Deployment, engine: Engine
+) -> None:
     with (
         background_broker(deployment, on=engine) as broker,
         sync.connect(broker.url, identity=deployment.load("bob")) as bob,

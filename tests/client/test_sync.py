@@ -50,7 +50,7 @@ def bob(deployment: Deployment, broker: Broker) -> Iterator[sync.Client]:
         yield client
 
 
-def test_a_receiver_that_can_not_be_closed_leaves_the_rest_in_order(
+def test_a_receiver_that_cannot_be_closed_leaves_the_rest_in_order(
     monkeypatch: pytest.MonkeyPatch,
     deployment: Deployment,
     broker: Broker,
@@ -75,7 +75,9 @@ def _disk_full(*_: object) -> None:
     raise InboxError("database or disk is full")
 
 
-def test_messages_go_from_one_to_the_other(alice: sync.Client, bob: sync.Client) -> None:
+def test_a_blocking_sender_reaches_a_blocking_receiver(
+    alice: sync.Client, bob: sync.Client
+) -> None:
     with alice.sender("bob") as sending:
         message_id = sending.send("hello", headers={"a": "b"})
         posted = [sending.post(b"%d" % number) for number in range(50)]
@@ -88,7 +90,7 @@ def test_messages_go_from_one_to_the_other(alice: sync.Client, bob: sync.Client)
         assert [message.payload for message in messages] == [b"%d" % n for n in range(50)]
 
 
-def test_many_come_from_an_iterator_of_the_applications_thread(
+def test_send_many_iterates_in_the_applications_thread(
     alice: sync.Client, bob: sync.Client
 ) -> None:
     threads = set()
@@ -120,7 +122,7 @@ def test_when_the_source_fails_what_went_before_counts(
     assert reported[-1] >= 2048
 
 
-def test_errors_are_the_same(alice: sync.Client, bob: sync.Client) -> None:
+def test_the_blocking_client_raises_the_same_errors(alice: sync.Client, bob: sync.Client) -> None:
     with pytest.raises(UnknownReceiver):
         alice.sender("carol").send(b"x")
     with pytest.raises(UnknownReceiver):
@@ -131,7 +133,7 @@ def test_errors_are_the_same(alice: sync.Client, bob: sync.Client) -> None:
         bob.receiver(limit=0)
 
 
-def test_nobody_listens(deployment: Deployment, free_port: int) -> None:
+def test_a_failed_connect_leaves_no_thread(deployment: Deployment, free_port: int) -> None:
     with pytest.raises(ConnectFailed):
         sync.connect(f"cmq://127.0.0.1:{free_port}", identity=deployment.load("alice"))
     assert not [t for t in threading.enumerate() if t.name == "ciphermq client"]
@@ -220,7 +222,7 @@ def test_an_outbox_is_relayed(alice: sync.Client, bob: sync.Client, tmp_path: Pa
         assert [message.text for message in messages] == ["one", "two"]
 
 
-def test_queues_and_exchanges(bob: sync.Client) -> None:
+def test_the_blocking_client_administers_queues_and_exchanges(bob: sync.Client) -> None:
     bob.declare_queue("q", max_messages=5)
     bob.declare_exchange("e", "fanout")
     bob.bind("e", "q")
@@ -252,7 +254,9 @@ def test_queues_and_exchanges(bob: sync.Client) -> None:
         (sync_v1_peers.V1Peers, v1_peers.V1Peers),
     ],
 )
-def test_every_name_is_there(wrapper: type, original: type) -> None:
+def test_blocking_wrappers_have_the_public_names_of_their_originals(
+    wrapper: type, original: type
+) -> None:
     """Except what only serves to build wrappers, and the loop's own counters."""
     inner = {"source", "arrivals", "fetch_opened", "send_chunks", "ask", "connections"}
     inner |= {"bind_source", "skip_payloads", "run_without_signals"}

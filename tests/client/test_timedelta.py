@@ -16,7 +16,7 @@ HOUR = timedelta(hours=1)
 MOMENT = timedelta(milliseconds=1)
 
 
-def test_times_of_a_message() -> None:
+def test_ttl_and_delay_take_a_timedelta() -> None:
     assert (expiry_ms(5, HOUR), due_ms(5, HOUR, None)) == (3_600_005, 3_600_005)
     with pytest.raises(UsageError):
         expiry_ms(5, timedelta())
@@ -25,13 +25,15 @@ def test_times_of_a_message() -> None:
 
 
 @pytest.mark.needs("zmq")
-def test_timeouts_of_zeromq() -> None:
+def test_zeromq_timeouts_take_a_timedelta() -> None:
     from ciphermq.zmq import Timeouts
 
     assert Timeouts(idle=HOUR, handshake=MOMENT) == Timeouts(idle=3600, handshake=0.001)
 
 
-async def test_a_client_takes_it_everywhere(alice: Client, bob: Client, tmp_path: Path) -> None:
+async def test_a_client_takes_a_timedelta_for_its_durations(
+    alice: Client, bob: Client, tmp_path: Path
+) -> None:
     times = dict.fromkeys(
         ("wait", "connect_timeout", "request_timeout", "send_timeout", "close_timeout"), HOUR
     )

@@ -254,7 +254,7 @@ async def test_the_wait_for_a_token_does_not_spin(
         message.ack()
 
 
-async def test_a_token_is_really_pulled_out_and_put_back(
+async def test_a_receiver_goes_on_after_its_softhsm_token_is_removed_and_put_back(
     deployment: Deployment,
     broker: Broker,
     join: Join,
@@ -423,7 +423,7 @@ async def test_sending_fails_after_its_timeout(
         assert [message.payload async for message in messages] == [b"at last"]
 
 
-async def test_registering_waits_too(
+async def test_key_registration_waits_for_a_missing_token(
     deployment: Deployment, broker: Broker, join: Join, hsm: SoftHsm, faults: Faults, alice: Client
 ) -> None:
     add(deployment, "carol", TokenPlan(token=hsm.token(), signing=True))
@@ -582,7 +582,9 @@ def test_an_identity_that_comes_to_nothing_leaves_no_key_behind(
     Identity.load(deployment.identity("carol")).check_token()
 
 
-def test_an_answer_must_bring_both(tmp_path: Path, deployment: Deployment, hsm: SoftHsm) -> None:
+def test_the_cas_answer_must_have_both_certificates(
+    tmp_path: Path, deployment: Deployment, hsm: SoftHsm
+) -> None:
     path = requested(tmp_path, TokenPlan(token=hsm.token(), signing=True))
     data = (path / "request.pem").read_bytes()
     certificate = deployment.authority.sign_request(load_request(data), now_ms=now_ms())
@@ -731,7 +733,7 @@ def test_one_identity_has_one_token(deployment: Deployment, hsm: SoftHsm) -> Non
 # --- identity.toml --------------------------------------------------------------------------------
 
 
-def test_the_settings_come_back(tmp_path: Path) -> None:
+def test_token_settings_survive_a_round_trip_through_toml(tmp_path: Path) -> None:
     token = TokenSettings(
         module="/usr/lib/opensc-pkcs11.so", serial="DENK0100", pin="env:PIN", signing_key="0a"
     )
@@ -758,7 +760,7 @@ def test_the_settings_come_back(tmp_path: Path) -> None:
         ('[token]\nmodule = "/m.so"\nlabel = "t"\nkey = "01"', "key"),
     ],
 )
-def test_settings_that_make_no_sense(text: str, said: str) -> None:
+def test_invalid_token_settings_are_refused_without_showing_a_pin(text: str, said: str) -> None:
     with pytest.raises(ConfigError, match=said) as caught:
         IdentitySettings.parse(f'name = "carol"\nurl = ""\n{text}\n'.encode(), "it")
     assert "1234" not in str(caught.value)

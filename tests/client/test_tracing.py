@@ -48,7 +48,7 @@ def links(exporter: InMemorySpanExporter) -> dict[str, str | None]:
     return {span.name: parent(span) for span in spans}
 
 
-async def test_a_handler_continues_the_sender_s_trace(
+async def test_a_handler_continues_the_senders_trace(
     alice: Client, bob: Client, tracer: Tracer, exporter: InMemorySpanExporter, tmp_path: Path
 ) -> None:
     receiver = bob.receiver(limit=5)
@@ -102,7 +102,9 @@ async def test_a_loop_can_take_the_trace_up(
     assert links(exporter) == {"order": None, "one": "order"}
 
 
-def test_without_async(tracer: Tracer, exporter: InMemorySpanExporter) -> None:
+def test_a_blocking_handler_continues_the_senders_trace(
+    tracer: Tracer, exporter: InMemorySpanExporter
+) -> None:
     def work(message: Message) -> None:
         with tracer.start_as_current_span(message.text):
             pass
@@ -119,7 +121,7 @@ def test_without_async(tracer: Tracer, exporter: InMemorySpanExporter) -> None:
     assert links(exporter) == {"order": None, "one": "order", "two": "order"}
 
 
-def test_the_package_is_not_imported_for_it() -> None:
+def test_ciphermq_does_not_import_opentelemetry() -> None:
     words = "import sys, ciphermq; ciphermq.connect; print('opentelemetry' in sys.modules)"
     made = subprocess.run([sys.executable, "-c", words], capture_output=True, text=True, check=True)
     assert made.stdout == "False\n"

@@ -138,7 +138,9 @@ async def test_default_requests_and_large_messages_are_stored(
 
 
 @not_stored
-async def test_nobody_consumes(broker: Broker, alice: Client, bob: Client) -> None:
+async def test_a_request_without_a_consumer_raises_no_consumer(
+    broker: Broker, alice: Client, bob: Client
+) -> None:
     with pytest.raises(NoConsumer, match="'bob'"):
         await ask(alice)
     async with answering(bob):
@@ -288,7 +290,9 @@ async def test_another_client_settles_nothing(
 
 
 @not_stored
-async def test_only_one_queue_by_its_name(alice: Client, bob: Client) -> None:
+async def test_a_transient_message_to_several_queues_or_an_exchange_is_refused(
+    alice: Client, bob: Client
+) -> None:
     await alice.register_key()
     await alice.declare_exchange("news")
     for sender in (alice.sender(["alice", "bob"]), alice.sender("bob", exchange="news")):

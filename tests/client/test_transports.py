@@ -121,7 +121,7 @@ async def receive(client: Client, count: int, **options: Any) -> list[bytes]:
 # --- on every transport ---
 
 
-async def test_messages_of_all_sizes_in_their_order(site: Site) -> None:
+async def test_messages_of_all_sizes_arrive_in_order(site: Site) -> None:
     alice, bob = await site.join("alice"), await site.join("bob")
     await bob.register_key()
     largest = limits.MAX_PLAINTEXT - 1024
@@ -132,7 +132,7 @@ async def test_messages_of_all_sizes_in_their_order(site: Site) -> None:
     await sending
 
 
-async def test_both_ends_know_each_other(site: Site) -> None:
+async def test_the_broker_knows_each_connected_client_by_name(site: Site) -> None:
     alice, admin = await site.join("alice"), await site.join("admin")
     status = await admin.status()
     assert status["server"]["connections"] == 2
@@ -155,7 +155,7 @@ async def test_a_slow_receiver_holds_up_nobody_else(site: Site) -> None:
     assert len(await receive(bob, 40)) == 40
 
 
-async def test_a_broker_that_restarts(site: Site, tmp_path: Path) -> None:
+async def test_clients_go_on_after_a_broker_restart(site: Site, tmp_path: Path) -> None:
     alice, bob = await site.join("alice"), await site.join("bob")
     await bob.register_key()
     sender = alice.sender("bob")
@@ -211,7 +211,7 @@ async def test_a_closed_port_differs_from_an_unknown_host(
 
 
 @needs_zmq
-async def test_something_else_is_there(
+async def test_a_port_with_the_other_transport_fails_to_connect(
     take: Callable[..., Awaitable[Site]], deployment: Deployment
 ) -> None:
     site = await take("zmq")
@@ -306,7 +306,7 @@ class Stream:
 
 @needs_zmq
 @pytest.mark.parametrize("fault", ["lose", "repeat", "reorder"])
-async def test_hostile_devices(
+async def test_messages_arrive_through_hostile_devices(
     take: Callable[..., Awaitable[Site]], tmp_path: Path, fault: str
 ) -> None:
     site = await take("zmq", QUICK)
@@ -318,7 +318,9 @@ async def test_hostile_devices(
 
 
 @needs_zmq
-async def test_devices_that_die(take: Callable[..., Awaitable[Site]], tmp_path: Path) -> None:
+async def test_messages_arrive_although_devices_are_killed(
+    take: Callable[..., Awaitable[Site]], tmp_path: Path
+) -> None:
     site = await take("devices", QUICK)
     stream = Stream(site, tmp_path / "inbox")
     unconfirmed: list[int] = []

@@ -72,7 +72,7 @@ def test_the_file_is_private_and_for_people_to_read(trust: TrustFile) -> None:
     assert content["clients"]["bob"]["pin"] == key_of(BOB).hex()
 
 
-def test_another_process_sees_it_at_once(trust: TrustFile) -> None:
+def test_another_process_sees_a_pin_at_once(trust: TrustFile) -> None:
     accept(trust, record_of(BOB))
     with pytest.raises(CertificateKeyChanged):
         accept(TrustFile(trust.path), record_of(OTHER_BOB))
@@ -164,14 +164,14 @@ def test_a_damaged_file_is_never_started_anew(trust: TrustFile, text: str) -> No
     assert trust.path.read_text() == text
 
 
-def test_a_file_of_a_later_program(trust: TrustFile) -> None:
+def test_a_file_of_a_later_format_is_refused(trust: TrustFile) -> None:
     trust.path.write_text('{"format": 2}')
     trust.path.chmod(0o600)
     with pytest.raises(StoreError, match="format 2"):
         trust.clients()
 
 
-def test_a_file_that_others_could_have_changed(trust: TrustFile) -> None:
+def test_a_file_that_others_could_have_changed_is_refused(trust: TrustFile) -> None:
     accept(trust, record_of(BOB))
     trust.path.chmod(0o666)
     with pytest.raises(IdentityError, match="chmod 600"):
@@ -185,7 +185,7 @@ def _trust_many(path: Path, first: int) -> None:
 
 
 @pytest.mark.extended
-def test_processes_do_not_lose_each_other_s_lines(trust: TrustFile) -> None:
+def test_processes_do_not_lose_each_others_lines(trust: TrustFile) -> None:
     context = multiprocessing.get_context("forkserver")
     workers = [
         context.Process(target=_trust_many, args=(trust.path, first)) for first in (0, 10, 20)

@@ -359,7 +359,7 @@ async def test_many_workers_share_one_inbox(shop: Shop) -> None:
 
 @on_postgres
 @pytest.mark.parametrize("level", ["REPEATABLE READ", "SERIALIZABLE"])
-async def test_stricter_isolation_levels(shop: Shop, level: str) -> None:
+async def test_stricter_isolation_levels_repeat_no_effect(shop: Shop, level: str) -> None:
     one, other = await shop.service(), await shop.service()
     for service in (one, other):
         async with service.app.transaction():
@@ -388,7 +388,7 @@ async def test_stricter_isolation_levels(shop: Shop, level: str) -> None:
 
 
 @on_postgres
-async def test_behind_pgbouncer_in_transaction_mode(shop: Shop) -> None:
+async def test_outbox_and_inbox_work_behind_pgbouncer_in_transaction_mode(shop: Shop) -> None:
     assert isinstance(shop.where, Database)
     # Each transaction gets another server connection, of which nothing outlasts it.
     settings = ["default_pool_size = 3", "server_round_robin = 1", "server_reset_query_always = 1"]
@@ -407,7 +407,9 @@ async def test_behind_pgbouncer_in_transaction_mode(shop: Shop) -> None:
     assert shop.column("invoices") == ordered
 
 
-async def test_through_a_failover(clients: Clients, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_each_message_has_one_effect_through_a_failover(
+    clients: Clients, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(postgres_tables, "OUTBOX_LEASE", 3.0)
     before, after = names(20, "a"), names(20, "b")
     with ExitStack() as servers:
