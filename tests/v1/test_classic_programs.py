@@ -118,7 +118,9 @@ def test_every_generations_files_run_unchanged(
     "protocol",
     [soak_only("PROTOCOL_TLSv1_2"), "PROTOCOL_TLS_CLIENT"],
 )
-def test_server_and_receiver_are_killed(deployment: ClassicDeployment, protocol: str) -> None:
+def test_each_message_is_kept_once_when_server_and_receiver_are_killed(
+    deployment: ClassicDeployment, protocol: str
+) -> None:
     tls = deployment.values("1.5", "sender")["tls"] | {"protocol": protocol}
     server = deployment.server()
     receiver = deployment.receiver("1.5")
@@ -143,7 +145,7 @@ def test_server_and_receiver_are_killed(deployment: ClassicDeployment, protocol:
     assert version in sender.output
 
 
-def test_invalid_and_missing_files(deployment: ClassicDeployment, call: Call) -> None:
+def test_invalid_and_missing_files_are_named(deployment: ClassicDeployment, call: Call) -> None:
     status, output = call("sender", "1.4", server_port="five")
     assert status == 2
     assert 'server_port = "five"' in output
@@ -164,7 +166,9 @@ def test_a_sender_without_a_server_fails(deployment: ClassicDeployment, call: Ca
 
 
 @pytest.mark.usefixtures("server")
-def test_json_and_exit_statuses(deployment: ClassicDeployment, call: Call) -> None:
+def test_the_programs_print_json_events_and_set_their_exit_status(
+    deployment: ClassicDeployment, call: Call
+) -> None:
     receive_independently(deployment, "1.5", 0)
     sender = call("sender", "1.5", "--json", "--count", "3")
     receiver = call("receiver", "1.5", "--json", "--count", "3", "--wait", "120")
@@ -183,7 +187,7 @@ def test_json_and_exit_statuses(deployment: ClassicDeployment, call: Call) -> No
 
 @pytest.mark.usefixtures("server")
 @pytest.mark.parametrize("generation", ["1.4.0", "1.4", "1.5"])
-def test_with_independent_programs(
+def test_our_programs_exchange_messages_with_independent_ones(
     deployment: ClassicDeployment, call: Call, generation: str
 ) -> None:
     """Their receiver reads what our sender sends, and our receiver what their sender sends."""
@@ -199,7 +203,7 @@ def test_with_independent_programs(
 
 
 @pytest.mark.parametrize(("number", "status"), [(signal.SIGINT, 130), (signal.SIGTERM, 0)])
-def test_a_receiver_that_is_stopped(
+def test_a_stopped_receiver_prints_its_count(
     deployment: ClassicDeployment, call: Call, number: signal.Signals, status: int
 ) -> None:
     receiver = deployment.receiver("1.4")
@@ -214,7 +218,7 @@ def test_a_receiver_that_is_stopped(
 
 
 @pytest.mark.usefixtures("server")
-def test_a_sender_that_is_stopped(deployment: ClassicDeployment) -> None:
+def test_an_interrupted_sender_exits_without_a_traceback(deployment: ClassicDeployment) -> None:
     receive_independently(deployment, "1.5", 0)
     sender = deployment.sender("1.5", "--count", "1000000")
     sender.wait_for("Server ACK received")
@@ -224,7 +228,7 @@ def test_a_sender_that_is_stopped(deployment: ClassicDeployment) -> None:
 
 
 @pytest.mark.usefixtures("server")
-def test_a_message_s_text_is_not_logged(deployment: ClassicDeployment, call: Call) -> None:
+def test_a_messages_text_is_not_logged(deployment: ClassicDeployment, call: Call) -> None:
     receive_independently(deployment, "1.5", 0)
     assert call("sender", "1.5", "--count", "1").status == 0
     status, output = call("receiver", "1.5", "--count", "1")

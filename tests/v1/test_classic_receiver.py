@@ -151,7 +151,7 @@ def message(text: str, message_id: str, version: str = "1.4") -> MessageReply:
     return MessageReply(message_id, json.dumps(made | {"message_id": message_id}).encode())
 
 
-async def test_shown_kept_and_acknowledged(
+async def test_each_message_is_shown_stored_and_acknowledged(
     deployment: ClassicDeployment, server: Server, tmp_path: Path
 ) -> None:
     server.push(message("before", "m-0"))
@@ -185,7 +185,7 @@ async def test_a_duplicate_is_acknowledged_and_not_shown(
     assert run.count("decrypted") == 0
 
 
-async def test_no_ack_before_it_is_on_the_disk(
+async def test_no_ack_is_sent_before_the_message_is_on_disk(
     deployment: ClassicDeployment,
     server: Server,
     tmp_path: Path,
@@ -227,7 +227,7 @@ async def test_an_ack_that_nobody_confirms_is_sent_again(
     assert run.texts == ["one"]
 
 
-async def test_a_server_that_restarts(
+async def test_the_receiver_goes_on_after_a_server_restart(
     deployment: ClassicDeployment, server: Server, tmp_path: Path
 ) -> None:
     run = Run(deployment, server, tmp_path)
@@ -261,7 +261,7 @@ async def test_what_does_not_open_stays_with_the_server(
 
 @pytest.mark.parametrize("cipher", list(PayloadCipher))
 @pytest.mark.parametrize("separate_tag", [False, True])
-async def test_either_cipher_where_the_file_does_not_say_which(
+async def test_either_cipher_is_accepted_if_the_file_names_none(
     deployment: ClassicDeployment,
     server: Server,
     tmp_path: Path,
@@ -288,7 +288,7 @@ async def test_a_cipher_that_the_file_names_is_the_only_one(
         await run.until(lambda: run.count("refused") == 1)
 
 
-async def test_the_newer_dialect(
+async def test_a_message_in_the_newer_dialect_is_opened(
     deployment: ClassicDeployment, server: Server, tmp_path: Path
 ) -> None:
     server.push(message("text", "m-1", "1.5"))
@@ -298,7 +298,7 @@ async def test_the_newer_dialect(
     run.record.close()
 
 
-async def test_it_ends_when_it_has_enough_and_leaves_the_rest(
+async def test_the_receiver_stops_at_its_count_and_leaves_the_rest(
     deployment: ClassicDeployment, server: Server, tmp_path: Path
 ) -> None:
     server.push(*(message(str(number), f"m-{number}") for number in range(5)))
@@ -309,7 +309,7 @@ async def test_it_ends_when_it_has_enough_and_leaves_the_rest(
     run.record.close()
 
 
-async def test_it_ends_when_nothing_comes(
+async def test_the_receiver_stops_when_nothing_arrives(
     deployment: ClassicDeployment, server: Server, tmp_path: Path
 ) -> None:
     run = Run(deployment, server, tmp_path, wait=0.2)
@@ -323,7 +323,7 @@ async def test_it_ends_when_nothing_comes(
 
 
 @pytest.mark.parametrize("kind", [protocol.RegisterKey, protocol.V1Consume])
-async def test_a_refusal_at_the_start_ends_it(
+async def test_a_refusal_at_the_start_ends_the_receiver(
     deployment: ClassicDeployment, server: Server, tmp_path: Path, kind: type
 ) -> None:
     server.instead[kind] = [[ErrorReply("not for you")]]
@@ -358,7 +358,9 @@ async def test_ids_that_no_ack_could_carry_are_refused(
         assert run.count("unexpected") == 1
 
 
-async def test_another_ca(deployment: ClassicDeployment, server: Server, tmp_path: Path) -> None:
+async def test_a_server_of_another_ca_is_refused_even_with_cert_none(
+    deployment: ClassicDeployment, server: Server, tmp_path: Path
+) -> None:
     others = make_certificates(tmp_path / "others", "receiver_1")
     tls = deployment.values("1.4", "receiver")["tls"] | {
         "certificate_path": str(others / "ca.crt"),
@@ -380,7 +382,7 @@ async def test_another_ca(deployment: ClassicDeployment, server: Server, tmp_pat
         "../../../create_ca_key/Rust_Key_Maker_X25519",
     ],
 )
-def test_where_the_key_is_looked_for(tmp_path: Path, place: str) -> None:
+def test_the_key_is_found_in_each_place_that_1x_used(tmp_path: Path, place: str) -> None:
     base = tmp_path / "src" / "clients" / "Receiver_1"
     base.mkdir(parents=True)
     with pytest.raises(IdentityError, match="--key"):

@@ -106,7 +106,9 @@ def test_two_receivers_cant_share_a_file(path: Path) -> None:
         pass
 
 
-def test_what_cant_be_written_is_not_in_it(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_message_whose_write_fails_is_not_recorded(
+    path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     with ReceivedFile(path) as record:
         add(record, "a")
 
@@ -123,7 +125,7 @@ def test_what_cant_be_written_is_not_in_it(path: Path, monkeypatch: pytest.Monke
     assert ids_in(path) == ["a", "b"]
 
 
-def test_damaged_ids(path: Path) -> None:
+def test_a_damaged_id_index_is_named_and_rebuilt_after_its_deletion(path: Path) -> None:
     with ReceivedFile(path) as record:
         add(record, "a")
     beside = path.with_name(f".{path.name}.ids")

@@ -136,7 +136,9 @@ def texts(server: Server, version: str) -> list[str]:
     ]
 
 
-async def test_what_is_sent(deployment: ClassicDeployment, server: Server, tmp_path: Path) -> None:
+async def test_the_sender_sends_its_count_of_sample_messages(
+    deployment: ClassicDeployment, server: Server, tmp_path: Path
+) -> None:
     run = Run(deployment, server, tmp_path)
     await run.program.run()
     assert len(server.stored) == run.program.acknowledged == 20
@@ -151,7 +153,7 @@ async def test_what_is_sent(deployment: ClassicDeployment, server: Server, tmp_p
 @pytest.mark.parametrize(
     ("generation", "version"), [("1.4.0", "1.4.0"), ("1.4", "1.4"), ("1.4", "1.4.0")]
 )
-async def test_older_ones(
+async def test_older_generations_send_in_their_own_format(
     deployment: ClassicDeployment, server: Server, tmp_path: Path, generation: str, version: str
 ) -> None:
     run = Run(deployment, server, tmp_path, generation, count=12)
@@ -186,7 +188,7 @@ async def test_what_is_refused_is_tried_again(
     assert run.events["retry"] == (3 if generation == "1.4.0" else 1)
 
 
-async def test_it_gives_up_after_max_retries_attempts(
+async def test_the_sender_gives_up_after_max_retries_attempts(
     deployment: ClassicDeployment, server: Server, tmp_path: Path
 ) -> None:
     server.refusal = "queue is full"
@@ -278,7 +280,7 @@ async def test_a_refusal_is_about_the_message_it_names(
     assert run.events["unexpected"] == 2
 
 
-async def test_a_key_that_changes(
+async def test_a_changed_key_is_refused_until_it_is_accepted(
     deployment: ClassicDeployment, server: Server, tmp_path: Path
 ) -> None:
     await Run(deployment, server, tmp_path, count=1).program.run()
@@ -305,7 +307,9 @@ async def test_a_saved_key_still_counts_when_the_file_changes_its_generation(
         await Run(deployment, server, tmp_path, after, count=1).program.run()
 
 
-async def test_no_key_at_all(deployment: ClassicDeployment, server: Server, tmp_path: Path) -> None:
+async def test_a_receiver_without_a_key_is_an_error(
+    deployment: ClassicDeployment, server: Server, tmp_path: Path
+) -> None:
     server.keys.clear()
     run = Run(deployment, server, tmp_path, max_retries=1)
     with pytest.raises(UnknownReceiver, match="receiver_1"):
@@ -322,7 +326,7 @@ async def test_a_saved_key_serves_where_the_server_has_none(
 
 
 @pytest.mark.extended
-async def test_a_server_that_stays_unavailable(
+async def test_a_server_that_stays_unavailable_raises_connect_failed(
     deployment: ClassicDeployment, server: Server, tmp_path: Path
 ) -> None:
     run = Run(deployment, server, tmp_path, max_retries=1, tcp_connect_timeout_secs=0.5)
@@ -331,7 +335,7 @@ async def test_a_server_that_stays_unavailable(
         await run.program.run()
 
 
-async def test_what_is_declared(
+async def test_the_sender_declares_its_binding(
     deployment: ClassicDeployment, server: Server, tmp_path: Path
 ) -> None:
     await Run(deployment, server, tmp_path, "1.4.0", count=1).program.run()

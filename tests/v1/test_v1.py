@@ -81,7 +81,7 @@ def test_no_stored_message_makes_two_lines(place: bytes, broken: bytes) -> None:
 @pytest.mark.parametrize(
     ("value", "tag"), [("dGFn", "dGFn"), ("", None), (None, None)], ids=["given", "empty", "null"]
 )
-def test_a_tag_of_its_own(value: Any, tag: str | None) -> None:
+def test_a_separate_tag_is_parsed(value: Any, tag: str | None) -> None:
     assert v1.parse(said(tag=value)).tag == tag
 
 
@@ -98,7 +98,7 @@ def test_a_sent_time_of_any_type_is_let_pass() -> None:
         max_size=4,
     )
 )
-def test_whatever_else_stands_in_it_is_kept(others: dict[str, Any]) -> None:
+def test_unknown_members_are_kept(others: dict[str, Any]) -> None:
     assert v1.parse(said(**others)).text == said(**others)
 
 
@@ -135,12 +135,12 @@ def test_whatever_else_stands_in_it_is_kept(others: dict[str, Any]) -> None:
         (said(receiver_client_id="\ud800"), "half of a character"),
     ],
 )
-def test_what_is_no_message_is_refused_with_the_reason(data: bytes, why: str) -> None:
+def test_a_malformed_message_is_refused_with_the_reason(data: bytes, why: str) -> None:
     with pytest.raises(MalformedBatch, match=why):
         v1.parse(data)
 
 
-def test_a_message_may_have_so_many_bytes() -> None:
+def test_a_message_over_the_size_limit_is_refused() -> None:
     room = MAX_V1_MESSAGE - len(said(ciphertext=""))
     assert v1.parse(said(ciphertext="A" * room)).ciphertext == "A" * room
     with pytest.raises(BatchTooLarge, match=str(MAX_V1_MESSAGE)):
@@ -227,17 +227,17 @@ def test_a_batch_is_split_into_what_stands_in_it() -> None:
 
 
 @pytest.mark.parametrize("data", [b"", b"{}", b"[{}", b"[{},]", b"x", b"[" * 100_000, b"\xff"])
-def test_what_is_no_array_is_refused(data: bytes) -> None:
+def test_a_batch_that_is_not_an_array_is_refused(data: bytes) -> None:
     with pytest.raises(MalformedBatch, match="array"):
         v1.split(data)
 
 
-def test_an_array_of_nothing_is_refused() -> None:
+def test_an_empty_array_is_refused() -> None:
     with pytest.raises(MalformedBatch, match="empty"):
         v1.split(b"[ ]")
 
 
-def test_an_array_may_have_so_many() -> None:
+def test_an_array_over_the_length_limit_is_refused() -> None:
     assert len(v1.split(b"[" + b"0," * (MAX_V1_BATCH - 1) + b"0]")) == (MAX_V1_BATCH)
     with pytest.raises(BatchTooLarge, match=str(MAX_V1_BATCH)):
         v1.split(b"[" + b"0," * MAX_V1_BATCH + b"0]")
@@ -301,7 +301,7 @@ def test_what_would_not_be_taken_is_not_built(changes: dict[str, Any]) -> None:
         build(**changes)
 
 
-def test_an_engine_sees_it_as_a_batch_of_one() -> None:
+def test_an_engine_sees_a_1x_message_as_a_batch_of_one() -> None:
     message = v1.parse(said())
     header = v1.header(message, client="sender_1", exchange="x", routing_key="k", now_ms=7)
     assert (header.sender, header.exchange, header.routing_key) == ("sender_1", "x", "k")

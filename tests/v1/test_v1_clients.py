@@ -135,14 +135,18 @@ async def test_no_message_is_lost_or_duplicated_by_faults(
     assert receiver.connections > 3
 
 
-async def test_the_order_of_a_sender_s_commands(server: LittleServer, place: Places) -> None:
+async def test_a_sender_declares_gets_the_key_and_then_publishes(
+    server: LittleServer, place: Places
+) -> None:
     server.keys["receiver_1"] = encode(PUBLIC)
     await new_sender(place, "1.4").run(["a", "b"])
     declared = ["V1DeclareQueue", "V1DeclareExchange", "V1Bind"]
     assert server.commands == [*declared, "GetKey", *declared, "V1Publish", "V1Publish"]
 
 
-async def test_the_order_of_a_receiver_s_commands(server: LittleServer, place: Places) -> None:
+async def test_a_receiver_registers_declares_and_then_consumes(
+    server: LittleServer, place: Places
+) -> None:
     async with receiving(Receiver(place("receiver_1"), "receiver_1", BINDING, PRIVATE)):
         pass
     declared = ["V1DeclareQueue", "V1DeclareExchange", "V1Bind"]
@@ -162,12 +166,14 @@ async def test_a_sender_fails_after_its_attempts(
     assert sender.replies == ["Error: the queue is full"] * 6
 
 
-async def test_a_sender_without_a_receiver_s_key(place: Places) -> None:
+async def test_a_sender_without_a_receivers_key_fails(place: Places) -> None:
     with pytest.raises(LookupError, match="Public key not found"):
         await new_sender(place, "1.4").run(["a"])
 
 
-async def test_older_spellings(server: LittleServer, place: Places) -> None:
+async def test_older_spellings_of_the_key_commands_work(
+    server: LittleServer, place: Places
+) -> None:
     receiver = Receiver(place("receiver_1"), "receiver_1", BINDING, PRIVATE)
     receiver.register = "register_key receiver_1"
     async with receiving(receiver):
@@ -224,7 +230,7 @@ DIALECTS = {
 
 
 @pytest.mark.parametrize("version", DIALECTS)
-def test_we_open_what_they_seal(version: str) -> None:
+def test_we_open_what_the_independent_client_seals(version: str) -> None:
     made = make_message(version, "sender_1", "receiver_1", PUBLIC, "21.5 °C")
     text = sealing.open_message(
         v1.parse(json.dumps(made).encode()),
@@ -236,7 +242,7 @@ def test_we_open_what_they_seal(version: str) -> None:
 
 
 @pytest.mark.parametrize("version", DIALECTS)
-def test_they_open_what_we_seal(version: str) -> None:
+def test_the_independent_client_opens_what_we_seal(version: str) -> None:
     data = sealing.seal_message(
         "21.5 °C".encode(),
         message_id="sender_1-1-receiver_1",

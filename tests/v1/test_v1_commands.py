@@ -121,7 +121,7 @@ def run_json(capsys: Capture, *words: object) -> tuple[int, Any]:
 
 @pytest.mark.usefixtures("server")
 @pytest.mark.parametrize("name", ["old_receiver", "old_receiver_queue"])
-def test_send_to_a_receiver_of_1x_and_trace_it(
+def test_a_message_to_a_1x_receiver_can_be_sent_and_traced(
     deployment: Deployment, tmp_path: Path, capsys: Capture, name: str
 ) -> None:
     alice = ("--identity", "alice")

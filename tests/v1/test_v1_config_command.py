@@ -35,7 +35,9 @@ aes_key = "{AES_KEY}"
     return config
 
 
-def test_a_valid_configuration(one_x: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_1x_configuration_passes_the_check(
+    one_x: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     assert run(["config", "check", "--config", str(one_x)]) == 0
     said = capsys.readouterr().out
     assert "127.0.0.1:5672" in said

@@ -65,7 +65,7 @@ def test_a_1x_consumer_gets_nothing_sealed(rig: Rig) -> None:
     assert kinds(rig.deliveries()) == "x"
 
 
-def test_others_get_both_in_order(rig: Rig) -> None:
+def test_a_cmq2_consumer_gets_both_kinds_in_order(rig: Rig) -> None:
     mix(rig, "sxxsx")
     rig.consume()
     assert kinds(rig.deliveries()) == "sxxsx"
@@ -83,7 +83,7 @@ def test_both_kinds_of_consumer_share_1x_messages(rig: Rig) -> None:
     assert all(held.consumer and held.consumer.number == both for held in given[4:])
 
 
-def test_one_without_credit_does_not_keep_1x_from_those_behind(rig: Rig) -> None:
+def test_a_consumer_without_credit_does_not_block_a_1x_consumer(rig: Rig) -> None:
     rig.consume(credit=0)
     consume_v1(rig)
     mix(rig, "sx")
@@ -98,7 +98,7 @@ def test_a_sealed_batch_waits_until_somebody_takes_it(rig: Rig) -> None:
     assert kinds(rig.deliveries()) == "sx"
 
 
-def test_no_time_out(rig: Rig) -> None:
+def test_a_delivery_to_a_1x_consumer_never_times_out(rig: Rig) -> None:
     publish_v1(rig, "m")
     consume_v1(rig)
     (held,) = rig.deliveries()
@@ -109,7 +109,7 @@ def test_no_time_out(rig: Rig) -> None:
     assert rig.info().messages_unacked == 0
 
 
-def test_a_fetch_of_1x(rig: Rig) -> None:
+def test_a_1x_fetch_gets_only_1x_messages_and_never_times_out(rig: Rig) -> None:
     mix(rig, "sx")
     connection = Connection()
     found = rig.broker.assignment.fetch(
@@ -148,7 +148,7 @@ def test_order_survives_returns_and_restarts(rig: Rig) -> None:
     assert kinds(rig.deliveries()) == "sxsx"
 
 
-def test_redelivery_at_a_senders_request(rig: Rig) -> None:
+def test_only_its_sender_can_have_a_message_redelivered(rig: Rig) -> None:
     publish_v1(rig, "m")
     consume_v1(rig)
     (held,) = rig.deliveries()
@@ -164,7 +164,7 @@ def test_redelivery_at_a_senders_request(rig: Rig) -> None:
         rig.broker.requeue("sender", internal_id("m"), rig.now)
 
 
-def test_one_id_of_two_senders(rig: Rig) -> None:
+def test_two_senders_messages_with_one_id_are_requeued_separately(rig: Rig) -> None:
     publish_v1(rig, "m", client="ann")
     publish_v1(rig, "m", client="ben")
     consume_v1(rig)

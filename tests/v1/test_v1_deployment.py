@@ -93,7 +93,7 @@ def lines(path: Path) -> list[dict[str, str]]:
     return [json.loads(line) for line in whole]
 
 
-def test_it_starts_and_restarts(deployment: Path, start: Start) -> None:
+def test_a_1x_deployment_starts_and_restarts(deployment: Path, start: Start) -> None:
     for _ in range(2):
         server = start()
         found = server.wait_for(r"ciphermq ready on 127\.0\.0\.1:(\d+)\n")
@@ -112,7 +112,7 @@ def test_it_starts_and_restarts(deployment: Path, start: Start) -> None:
     assert not (deployment / "data" / "catalog.db").exists()
 
 
-def test_a_client_s_certificate_of_1x_is_accepted(deployment: Path, port: int) -> None:
+def test_a_clients_certificate_of_1x_is_accepted(deployment: Path, port: int) -> None:
     certs = deployment / "certs"
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname = False
@@ -131,7 +131,7 @@ def test_a_client_s_certificate_of_1x_is_accepted(deployment: Path, port: int) -
 
 
 @pytest.mark.parametrize("tls", ["TLSv1_2", "TLSv1_3"])
-def test_the_server_s_own_certificate_is_no_client_s(
+def test_the_servers_own_certificate_is_no_clients(
     deployment: Path, port: int, tls: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     """It names no usage, as no certificate of 1.x does, and would be the client `localhost`."""

@@ -51,7 +51,7 @@ def test_a_pair_is_never_written_over(tmp_path: Path) -> None:
     assert (tmp_path / "receiver_private.key").read_bytes() == before
 
 
-def test_a_pair_that_can_not_be_written(tmp_path: Path) -> None:
+def test_an_unwritable_key_pair_is_an_identity_error(tmp_path: Path) -> None:
     (tmp_path / "receiver_private.key").symlink_to(tmp_path / "nowhere" / "key")
     with pytest.raises(IdentityError):
         V1Key.create(tmp_path)
@@ -77,7 +77,7 @@ def test_a_key_that_others_can_read_is_warned_about(
 
 
 @pytest.mark.parametrize("content", [b"", b"A" * 43, b"AAAA", b"!" * 44, b"\xff" * 32, b"A" * 88])
-def test_a_file_that_holds_no_key(tmp_path: Path, content: bytes) -> None:
+def test_a_file_that_holds_no_key_is_refused(tmp_path: Path, content: bytes) -> None:
     path = tmp_path / "receiver_private.key"
     path.write_bytes(content)
     with pytest.raises(IdentityError, match="private key"):
@@ -86,7 +86,7 @@ def test_a_file_that_holds_no_key(tmp_path: Path, content: bytes) -> None:
         keys.load_public_key(path)
 
 
-def test_a_file_that_is_not_there(tmp_path: Path) -> None:
+def test_a_missing_key_file_is_reported(tmp_path: Path) -> None:
     with pytest.raises(IdentityError, match="missing"):
         V1Key.load(tmp_path / "nothing")
     with pytest.raises(IdentityError, match="directory"):
@@ -100,7 +100,7 @@ def test_a_private_key_is_never_printed(key: V1Key) -> None:
     assert keys.write_public_key(key._private) not in shown
 
 
-def test_a_private_key_of_another_length() -> None:
+def test_a_private_key_of_another_length_is_refused() -> None:
     with pytest.raises(IdentityError, match="not 31"):
         V1Key(bytes(31))
 
@@ -174,13 +174,13 @@ def test_every_changed_byte_of_a_seal_is_noticed(how: SessionSeal, key: V1Key) -
 
 @pytest.mark.parametrize("how", SessionSeal)
 @pytest.mark.parametrize("size", [0, 32, 79, 81])
-def test_a_seal_of_another_length(how: SessionSeal, size: int, key: V1Key) -> None:
+def test_a_seal_of_another_length_is_refused(how: SessionSeal, size: int, key: V1Key) -> None:
     with pytest.raises(WrapRefused, match=f"not {size}"):
         key.unseal(how, bytes(size))
 
 
 @pytest.mark.parametrize("how", SessionSeal)
-def test_a_seal_for_another_key(how: SessionSeal, key: V1Key) -> None:
+def test_a_seal_for_another_key_is_refused(how: SessionSeal, key: V1Key) -> None:
     sealed = keys.seal(how, V1Key(bytes(range(32))).public_key, bytes(32))
     with pytest.raises(WrapRefused, match="decrypted"):
         key.unseal(how, sealed)

@@ -46,7 +46,7 @@ def pin(trust: TrustFile, name: str, public_key: bytes) -> None:
     trust.trust_v1(name, bytes.fromhex(fingerprint(public_key)))
 
 
-async def test_it_is_asked_for_once(trust: TrustFile) -> None:
+async def test_a_key_is_fetched_once_for_all_callers(trust: TrustFile) -> None:
     broker = Broker()
     keys = V1KeyCache(trust, broker.ask)
     assert await asyncio.gather(*(keys.key("a") for _ in range(5))) == [key(1)] * 5
@@ -56,7 +56,7 @@ async def test_it_is_asked_for_once(trust: TrustFile) -> None:
     assert broker.asked == ["a", "a"]
 
 
-async def test_it_is_asked_for_again_after_a_while(trust: TrustFile) -> None:
+async def test_a_key_is_fetched_again_after_its_lifetime(trust: TrustFile) -> None:
     broker = Broker()
     keys = V1KeyCache(trust, broker.ask, lifetime=-1.0)
     await keys.key("a")
@@ -64,7 +64,7 @@ async def test_it_is_asked_for_again_after_a_while(trust: TrustFile) -> None:
     assert broker.asked == ["a", "a"]
 
 
-async def test_only_so_many_are_kept(trust: TrustFile) -> None:
+async def test_the_cache_is_bounded(trust: TrustFile) -> None:
     broker = Broker()
     keys = V1KeyCache(trust, broker.ask, max_entries=2)
     for name in ("a", "b", "a", "c", "c", "b", "a"):
@@ -86,7 +86,7 @@ async def test_a_pin_counts_from_the_moment_it_is_made_or_taken_back(trust: Trus
     assert await keys.key("a") == key(2)
 
 
-async def test_what_failed_is_not_kept(trust: TrustFile) -> None:
+async def test_a_failed_fetch_is_not_cached(trust: TrustFile) -> None:
     broker = Broker()
     keys = V1KeyCache(trust, broker.ask)
     broker.error = ConnectionLost("gone")

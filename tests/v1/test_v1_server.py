@@ -160,5 +160,5 @@ async def test_no_version_loses_or_duplicates_a_message(server: Server) -> None:
 
 @pytest.mark.parametrize("tls", [TLS_1_2, TLS_1_3], ids=["TLS 1.2", "TLS 1.3"])
 @pytest.mark.soak
-async def test_ten_thousand(server: Server, tls: ssl.TLSVersion) -> None:
+async def test_ten_thousand_messages_survive_two_kills(server: Server, tls: ssl.TLSVersion) -> None:
     await send_through_kills(server, [Pair(server, 0, "1.5", tls)], kills=2, between_kills=3400)

@@ -82,7 +82,7 @@ def test_a_file_of_1x_is_taken_as_it_is(config: Path) -> None:
     assert settings.encryption.key() == KEY
 
 
-def test_a_file_from_before_there_were_sections(config: Path) -> None:
+def test_a_file_from_before_there_were_sections_is_read(config: Path) -> None:
     lines = [
         'connection_type = "tls"',
         'address = "127.0.0.1:5672"',
@@ -111,12 +111,12 @@ def test_the_sqlite_file_of_1_3_is_no_postgresql(config: Path) -> None:
 
 
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
-def test_a_file_that_an_editor_of_windows_saved(config: Path, encoding: str) -> None:
+def test_a_file_that_an_editor_of_windows_saved_is_read(config: Path, encoding: str) -> None:
     config.write_bytes(ONE_X.replace("\n", "\r\n").encode(encoding))
     assert load_server_settings(config).server.address == Address("127.0.0.1", 5672)
 
 
-def test_it_implies_what_1x_did(config: Path) -> None:
+def test_a_1x_file_implies_the_behaviour_of_1x(config: Path) -> None:
     settings = loaded(config, ONE_X)
     assert settings.one_x.enabled
     assert settings.one_x.tls_1_2
@@ -127,7 +127,7 @@ def test_it_implies_what_1x_did(config: Path) -> None:
     assert settings.storage.directory == config.parent / "data"
 
 
-def test_a_new_file_implies_none_of_it(config: Path) -> None:
+def test_a_new_file_implies_no_behaviour_of_1x(config: Path) -> None:
     settings = loaded(config, "")
     assert not settings.one_x.enabled
     assert not settings.one_x.tls_1_2
@@ -138,7 +138,7 @@ def test_a_new_file_implies_none_of_it(config: Path) -> None:
     assert settings.encryption is None
 
 
-def test_what_a_file_of_1x_says_for_itself_stands(config: Path) -> None:
+def test_explicit_settings_in_a_1x_file_override_the_implied_ones(config: Path) -> None:
     text = ONE_X.replace('ca_cert_path = "/abs/ca.crt"', 'crl_path = "crl.pem"')
     text = text.replace("[logging]", '[logging]\ndirectory = "mine"')
     text += "\n[one_x]\ntls_1_2 = false\n[access]\nallow_all = false\n"
@@ -163,7 +163,7 @@ def test_a_file_of_1x_without_a_database_uses_the_embedded_catalog(config: Path)
 
 
 @pytest.mark.parametrize(("level", "found"), [("WARN", "warning"), ("Trace", "debug")])
-def test_levels_as_1x_spells_them(config: Path, level: str, found: str) -> None:
+def test_log_levels_are_read_as_1x_spells_them(config: Path, level: str, found: str) -> None:
     assert loaded(config, f"[logging]\nlevel = '{level}'\n").logging.level == found
 
 
@@ -178,7 +178,7 @@ def test_levels_as_1x_spells_them(config: Path, level: str, found: str) -> None:
         ("mb = 100", "mb = 1000000", ("info", "daily", 10_240)),
     ],
 )
-def test_what_1x_started_with_starts(
+def test_logging_settings_that_1x_accepted_are_accepted(
     config: Path, was: str, now: str, found: tuple[str, str, int]
 ) -> None:
     logging = loaded(config, ONE_X.replace(was, now)).logging
@@ -218,7 +218,7 @@ def test_the_environment_alone_can_name_a_database(
     assert (settings.database.host, settings.database.user) == ("db.example", "ciphermq")
 
 
-def test_what_a_secret_store_ends_with_a_line_feed(
+def test_a_trailing_line_feed_in_a_variable_is_removed(
     config: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for key, value in {"USER": "mq", "PASSWORD": "two words ", "HOST": "db.example"}.items():
@@ -293,7 +293,7 @@ def test_an_error_names_the_setting_and_no_secret(config: Path, text: str, named
         assert secret not in found
 
 
-def test_a_secret_s_file_has_a_size_limit(config: Path) -> None:
+def test_a_secrets_file_has_a_size_limit(config: Path) -> None:
     (config.parent / "password").write_text("x" * 5000)
     text = "[database]\npassword_path = 'password'\n"
     assert "long" in fault(config, text)

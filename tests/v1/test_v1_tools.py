@@ -43,7 +43,7 @@ def files(directory: Path) -> dict[str, bytes]:
 # --- ca make --------------------------------------------------------------------------------------
 
 
-def test_a_deployment_as_1x_has_it(tmp_path: Path) -> None:
+def test_ca_make_writes_certificates_in_the_layout_of_1x(tmp_path: Path) -> None:
     certs = tmp_path / "a" / "certs"
     assert run(["ca", "make", "--out", str(certs), "sender_1", "receiver_1"]) == 0
     assert sorted(files(certs)) == [
@@ -79,7 +79,7 @@ def test_a_client_is_one_by_its_cn_alone(tmp_path: Path) -> None:
             found.extensions.get_extension_for_class(extension)
 
 
-def test_the_server_s_certificate_is_no_client_s(tmp_path: Path) -> None:
+def test_the_servers_certificate_is_no_clients(tmp_path: Path) -> None:
     certs = tmp_path / "certs"
     assert run(["ca", "make", "--out", str(certs), "--host", "queue.example"]) == 0
     found = certificate(certs / "server.crt")
@@ -101,12 +101,12 @@ def test_nothing_is_overwritten(tmp_path: Path, capsys: Capture) -> None:
 
 
 @pytest.mark.parametrize("bad", ["a/b", "..", "dead.a", "a b", ""])
-def test_a_name_that_no_client_may_have(tmp_path: Path, bad: str) -> None:
+def test_an_invalid_client_name_is_refused(tmp_path: Path, bad: str) -> None:
     assert run(["ca", "make", "--out", str(tmp_path / "certs"), "sender_1", bad]) == 2
     assert list(tmp_path.iterdir()) == []
 
 
-def test_a_name_that_is_there_twice(tmp_path: Path, capsys: Capture) -> None:
+def test_a_duplicate_client_name_is_refused(tmp_path: Path, capsys: Capture) -> None:
     assert run(["ca", "make", "--out", str(tmp_path / "certs"), "Sender", "sender"]) == 2
     assert "twice" in capsys.readouterr().err
     assert list(tmp_path.iterdir()) == []
@@ -123,7 +123,9 @@ def test_the_new_files_are_listed(tmp_path: Path, capsys: Capture) -> None:
 # --- keys make ------------------------------------------------------------------------------------
 
 
-def test_a_pair_of_keys(tmp_path: Path, capsys: Capture) -> None:
+def test_keys_make_writes_a_pair_and_prints_its_fingerprint(
+    tmp_path: Path, capsys: Capture
+) -> None:
     keys = tmp_path / "keys"
     assert run(["keys", "make", "--out", str(keys)]) == 0
     said = capsys.readouterr().out

@@ -21,7 +21,9 @@ Capture = pytest.CaptureFixture[str]
 BINDING = Binding("receiver_1_queue", "CipherMQ_exchange", "receiver_1_key")
 
 
-async def test_a_deployment_of_what_the_tools_made(tmp_path: Path, capsys: Capture) -> None:
+async def test_a_deployment_made_by_the_tools_delivers_messages(
+    tmp_path: Path, capsys: Capture
+) -> None:
     certs, keys = tmp_path / "certs", tmp_path / "keys"
     assert run(["ca", "make", "--out", str(certs), "sender_1", "receiver_1"]) == 0
     assert run(["keys", "make", "--out", str(keys)]) == 0

@@ -48,11 +48,11 @@ def dialect_of(vector: Vector) -> Dialect:
     )
 
 
-def test_the_file_is_what_its_maker_makes() -> None:
+def test_the_vector_file_matches_its_generator() -> None:
     assert make_v1.make() == PATH.read_text(encoding="utf-8")
 
 
-def test_the_receiver_s_key() -> None:
+def test_the_receivers_key_matches_the_vectors() -> None:
     key = V1Key(PRIVATE)
     assert key.public_key == v1_keys.read_public_key(RECEIVER["receiver_public.key"])
     assert v1_keys.write_public_key(key.public_key) == RECEIVER["receiver_public.key"]
@@ -60,7 +60,7 @@ def test_the_receiver_s_key() -> None:
 
 
 @pytest.mark.parametrize("vector", MESSAGES)
-def test_opening(vector: Vector) -> None:
+def test_each_valid_vector_opens_to_its_text(vector: Vector) -> None:
     message = v1.parse(vector["json"].encode())
     text = open_message(
         message, receiver="receiver_1", key=V1Key(PRIVATE), dialect=dialect_of(vector)
@@ -69,7 +69,7 @@ def test_opening(vector: Vector) -> None:
 
 
 @pytest.mark.parametrize("vector", MESSAGES)
-def test_sealing(vector: Vector) -> None:
+def test_sealing_matches_the_vectors(vector: Vector) -> None:
     """What would be drawn at random is given."""
     members = json.loads(vector["json"])
     session_key = bytes.fromhex(vector["session_key"])
@@ -95,7 +95,7 @@ def test_sealing(vector: Vector) -> None:
 
 
 @pytest.mark.parametrize("vector", REFUSED)
-def test_refusing(vector: Vector) -> None:
+def test_each_invalid_vector_is_refused_with_its_own_error(vector: Vector) -> None:
     with pytest.raises(CLASSES[vector["error"]]) as caught:
         open_message(
             v1.parse(vector["json"].encode()),
@@ -109,7 +109,7 @@ def test_refusing(vector: Vector) -> None:
 # --- a second implementation --------------------------------------------------------------------
 
 
-def test_the_second_implementation_by_published_values() -> None:
+def test_the_second_implementation_matches_published_values() -> None:
     """ "Cryptography in NaCl" (Bernstein 2009), sections 8 to 10."""
     key = bytes.fromhex("1b27556473e985d462cd51197a9a46c76009549eac6474f206c4ee0844f68389")
     nonce = bytes.fromhex("69696ee955b62b73cd62bda875fc73d68219e0036b7a0b37")

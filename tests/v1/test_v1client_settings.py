@@ -59,7 +59,7 @@ def sender(tmp_path: Path, values: Any) -> SenderFile:
     return file
 
 
-def test_1_4_0(tmp_path: Path) -> None:
+def test_a_sender_file_of_1_4_0_is_read(tmp_path: Path) -> None:
     file = sender(tmp_path, OLDEST | {"receiver_client_ids": ["a", "b"]})
     assert file.generation is Generation.V1_4_0
     assert file.receiver_client_ids == ("a", "b")
@@ -74,7 +74,7 @@ def test_1_4_0(tmp_path: Path) -> None:
     assert file.tls.client_key_path == Path("/etc/client.key")
 
 
-def test_1_4(tmp_path: Path) -> None:
+def test_a_sender_file_of_1_4_is_read(tmp_path: Path) -> None:
     values = COMMON | {"receiver_client_ids": "r", "bindings": [BINDING], "logging": LOGGING}
     file = sender(tmp_path, values)
     assert file.generation is Generation.V1_4
@@ -86,7 +86,7 @@ def test_1_4(tmp_path: Path) -> None:
     assert file.logging.level == "info"
 
 
-def test_1_5(tmp_path: Path) -> None:
+def test_a_sender_file_of_1_5_is_read(tmp_path: Path) -> None:
     values = COMMON | {"receiver_client_ids": ["r"], "bindings": [BINDING], "sender": PACE}
     file = sender(tmp_path, values | {"logging": LOGGING})
     assert file.generation is Generation.V1_5
@@ -96,7 +96,7 @@ def test_1_5(tmp_path: Path) -> None:
     assert message.extra_fields == {"a": "x", "n": "1"}
 
 
-def test_receivers(tmp_path: Path) -> None:
+def test_a_receiver_files_generation_is_detected(tmp_path: Path) -> None:
     path = write(tmp_path, OLDEST)
     file, _ = load_client_file(path, ReceiverFile)
     assert file.generation is Generation.V1_4_0
@@ -109,7 +109,7 @@ def test_receivers(tmp_path: Path) -> None:
     assert (file.logging.directory, file.logging.console) == (None, False)
 
 
-def test_what_is_not_known_is_told_and_no_error(tmp_path: Path) -> None:
+def test_an_unknown_setting_is_reported_and_ignored(tmp_path: Path) -> None:
     tls = TLS | {"check_hostnam": True}
     values = OLDEST | {"sevrer_port": 1, "tls": tls, "bindings": [BINDING | {"colour": 1}]}
     path = write(tmp_path, values)
@@ -150,7 +150,7 @@ def test_an_error_names_file_key_value_and_what_is_allowed(
     assert not str(caught.value).endswith("allowed: ")
 
 
-def test_what_is_missing(tmp_path: Path) -> None:
+def test_a_missing_setting_is_named(tmp_path: Path) -> None:
     path = write(tmp_path, COMMON)
     with pytest.raises(ConfigError) as caught:
         load_client_file(path, ReceiverFile)
@@ -160,7 +160,7 @@ def test_what_is_missing(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("text", ["", "[1]", "{", '{"a": NaN}{'])
-def test_what_is_no_configuration(tmp_path: Path, text: str) -> None:
+def test_a_malformed_file_is_a_config_error(tmp_path: Path, text: str) -> None:
     with pytest.raises(ConfigError, match=r"config\.json"):
         load_client_file(write(tmp_path, text), SenderFile)
 

@@ -63,12 +63,12 @@ def test_what_was_changed_does_not_open(
     "stored",
     [StoredKey("", "", ""), StoredKey("!", "!", "!"), StoredKey("AAAA", "ключ", "AAAA")],
 )
-def test_what_is_no_key_does_not_open(at_rest: V1AtRestKey, stored: StoredKey) -> None:
+def test_a_malformed_stored_key_does_not_open(at_rest: V1AtRestKey, stored: StoredKey) -> None:
     with pytest.raises(CatalogError, match=r"encryption\.aes_key"):
         at_rest.open("a", stored)
 
 
-def test_a_key_of_another_length_is_none(at_rest: V1AtRestKey) -> None:
+def test_a_stored_key_of_the_wrong_length_is_refused(at_rest: V1AtRestKey) -> None:
     with pytest.raises(CatalogError):
         at_rest.open("a", stored_by_1x(AESGCM, b"short"))
 

@@ -128,7 +128,7 @@ async def test_the_first_client_to_use_a_message_id_counts(
     assert found["client"] == "first"
 
 
-async def test_many_1x_messages_at_once(open_catalog: Opener) -> None:
+async def test_events_of_many_1x_messages_reach_the_right_rows(open_catalog: Opener) -> None:
     names = [f"m-{number}" for number in range(900)]
     # A message that changes while it is written takes two rows of the buffer.
     async with open_catalog(max_pending=1800) as catalog:

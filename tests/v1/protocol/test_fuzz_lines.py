@@ -64,12 +64,12 @@ def feed(machine: V1Machine[Any], whole: V1Machine[Any], data: bytes, cuts: list
 @example(b"\n\n\r\n \n", [1] * 5)
 @example(b"publish x k " + b"x" * (MAX_V1_MESSAGE + MAX_LINE) + b"\nack a\n", [])
 @example(b"publish" + b"x" * MAX_LINE + b"\n", [5, 4100])
-def test_any_bytes(data: bytes, cuts: list[int]) -> None:
+def test_random_bytes_decode_the_same_however_they_are_cut(data: bytes, cuts: list[int]) -> None:
     feed(V1ServerMachine(), V1ServerMachine(), data, cuts)
     feed(V1ClientMachine(), V1ClientMachine(), data, cuts)
 
 
 @given(st.lists(damaged_lines(), min_size=1, max_size=5).map(b"".join), cuts)
-def test_damaged_lines(data: bytes, cuts: list[int]) -> None:
+def test_damaged_lines_decode_the_same_however_they_are_cut(data: bytes, cuts: list[int]) -> None:
     feed(V1ServerMachine(), V1ServerMachine(), data, cuts)
     feed(V1ClientMachine(), V1ClientMachine(), data, cuts)

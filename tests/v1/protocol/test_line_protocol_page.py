@@ -26,12 +26,12 @@ COMMANDS = {row[0].strip("`").split()[0]: row for row in ROWS if f"| {row[0]} |"
 COMMANDS = {verb: row for verb, row in COMMANDS.items() if row[0].startswith("`")}
 
 
-def test_every_command_and_no_other() -> None:
+def test_the_page_lists_every_command_and_no_other() -> None:
     assert COMMANDS.keys() == {verb.decode() for verb in codec.RULES}
 
 
 @pytest.mark.parametrize("verb", sorted(codec.RULES))
-def test_every_command_with_its_words(verb: bytes) -> None:
+def test_the_page_lists_every_command_with_its_arguments(verb: bytes) -> None:
     spelt, said = COMMANDS[verb.decode()]
     rule = codec.RULES[verb]
     words = [word for word in spelt.strip("`").split()[1:] if word != "[CLIENT]"]
@@ -40,17 +40,17 @@ def test_every_command_with_its_words(verb: bytes) -> None:
 
 
 @pytest.mark.parametrize("said", list(FixedReply))
-def test_every_fixed_reply(said: FixedReply) -> None:
+def test_the_page_lists_every_fixed_reply(said: FixedReply) -> None:
     assert f"`{said}`" in PAGE
 
 
 @pytest.mark.parametrize("prefix", [codec._MESSAGE, *codec._REPLIES])
-def test_every_other_reply(prefix: bytes) -> None:
+def test_the_page_lists_every_other_reply(prefix: bytes) -> None:
     assert f"`{prefix.decode()}" in PAGE
 
 
 @pytest.mark.parametrize("member", _MEMBERS)
-def test_every_member_of_a_message(member: str) -> None:
+def test_the_page_lists_every_member_of_a_message(member: str) -> None:
     assert f"`{member}`" in PAGE
 
 
@@ -67,9 +67,9 @@ def test_every_member_of_a_message(member: str) -> None:
         FRAME_TIMEOUT,
     ],
 )
-def test_every_limit(limit: float) -> None:
+def test_the_page_lists_every_limit(limit: float) -> None:
     assert f"{limit:,.0f}" in [row[1].removesuffix(" bytes") for row in ROWS if len(row) == 2]
 
 
-def test_how_long_a_client_id_may_be() -> None:
+def test_the_page_gives_the_maximum_length_of_a_client_id() -> None:
     assert f"1 to {limits.MAX_CLIENT_ID} letters" in PAGE

@@ -117,7 +117,7 @@ def test_commands_are_decoded(line: bytes) -> None:
     assert decode_command(line) == HEARD[line]
 
 
-def test_every_command_is_in_the_table_above_with_and_without_its_words() -> None:
+def test_every_command_has_a_valid_and_an_incomplete_example() -> None:
     for verb, rule in RULES.items():
         heard = [found for line, found in HEARD.items() if line.partition(b" ")[0] == verb]
         assert InvalidCommand(rule.missing) in heard
@@ -218,11 +218,11 @@ SAID: dict[bytes, Reply] = {
 
 
 @pytest.mark.parametrize("line", list(SAID), ids=lambda line: line.decode())
-def test_replies_to_the_letter(line: bytes) -> None:
+def test_replies_are_encoded_to_the_exact_bytes(line: bytes) -> None:
     assert encode_reply(SAID[line]) == line + b"\n"
 
 
-def test_every_fixed_reply_is_among_them() -> None:
+def test_every_fixed_reply_has_an_example() -> None:
     assert {reply for reply in SAID.values() if isinstance(reply, FixedReply)} == set(FixedReply)
 
 
@@ -237,7 +237,7 @@ def test_a_client_hears_the_id_of_a_failed_message_in_its_reason() -> None:
 
 
 @pytest.mark.parametrize("line", [b"", b"ACK", b"ack a", b"queue declared", b"ACK \xff", b"\xff"])
-def test_anything_else_is_something_else_to_a_client(line: bytes) -> None:
+def test_an_unrecognised_line_is_an_unknown_reply(line: bytes) -> None:
     assert decode_reply(line) == UnknownReply(line.decode(errors="replace"))
 
 

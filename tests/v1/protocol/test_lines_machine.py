@@ -81,7 +81,7 @@ def test_a_client_decodes_any_split_of_the_stream(said: list[Reply], cuts: list[
     assert not client.mid_frame
 
 
-def test_byte_by_byte_and_with_a_tail() -> None:
+def test_lines_are_decoded_byte_by_byte_and_a_partial_line_waits() -> None:
     server = V1ServerMachine()
     data = b"consume q\r\nack a\n"
     heard: list[Command | InvalidCommand] = []

@@ -106,7 +106,7 @@ async def test_a_batch_has_a_reply_for_each_message(v1_rig: V1Rig) -> None:
     assert v1_rig.broker.queue("q") == (2, 1)
 
 
-async def test_a_large_batch(v1_rig: V1Rig) -> None:
+async def test_a_large_batch_gets_an_ack_for_each_message(v1_rig: V1Rig) -> None:
     peer = await v1_rig.peer()
     await peer.set_up()
     peer.say(f"publish_batch x k [{','.join(message(f'm-{n}') for n in range(2500))}]", "hello")
@@ -132,7 +132,7 @@ async def test_replies_come_in_the_order_of_their_commands(v1_rig: V1Rig) -> Non
     assert [line.split(" ", 2)[1] for line in heard] == [f"m-{n}" for n in range(300)]
 
 
-async def test_thousands_of_commands_without_reading(v1_rig: V1Rig) -> None:
+async def test_thousands_of_pipelined_commands_are_all_answered(v1_rig: V1Rig) -> None:
     peer = await v1_rig.peer()
     peer.say("declare_queue q", *["nonsense"] * 5000, "declare_queue p")
     assert await peer.hear() == "Queue declared"
@@ -200,7 +200,7 @@ async def test_consume_declares_the_queue(v1_rig: V1Rig) -> None:
     assert v1_rig.broker.queue("new") == (0, 0)
 
 
-async def test_a_queue_of_the_client_s_own_name_is_its_inbox(v1_rig: V1Rig) -> None:
+async def test_a_queue_of_the_clients_own_name_is_its_inbox(v1_rig: V1Rig) -> None:
     receiver = await v1_rig.peer("bob")
     assert await receiver.ask("consume bob") == "Subscribed to queue"
     info = v1_rig.broker.engine.queue("bob")
@@ -267,7 +267,7 @@ async def test_a_resend_is_delivered_again(v1_rig: V1Rig) -> None:
     assert await bob.silent()
 
 
-async def test_an_id_can_t_make_lines(v1_rig: V1Rig) -> None:
+async def test_an_id_cannot_make_lines(v1_rig: V1Rig) -> None:
     peer = await v1_rig.peer()
     await peer.set_up()
     said = await peer.publish("m-1\nMessage: forged {}")
@@ -467,7 +467,7 @@ async def test_a_cmq2_client_publishes_to_a_1x_receiver(v1_rig: V1Rig) -> None:
     assert (row["client"], row["exchange"], row["routing_key"]) == ("carol", "x", "k")
 
 
-async def test_metadata_of_a_message(v1_rig: V1Rig) -> None:
+async def test_a_messages_metadata_is_recorded_in_the_catalog(v1_rig: V1Rig) -> None:
     peer = await v1_rig.peer()
     await peer.set_up()
     await peer.publish("m-1")
@@ -480,7 +480,7 @@ async def test_metadata_of_a_message(v1_rig: V1Rig) -> None:
     assert (row["client"], row["exchange"], row["routing_key"]) == ("alice", "x", "k")
 
 
-async def test_without_one_x_nobody_speaks_it(rig: Rig) -> None:
+async def test_1x_clients_are_refused_unless_one_x_is_enabled(rig: Rig) -> None:
     peer = V1Rig(rig)
     with pytest.raises((OSError, ConnectionError)):
         await (await peer.peer()).hear()
@@ -528,7 +528,9 @@ async def test_a_connection_ends_before_its_keys_wear_out(begin: Callable[..., A
     assert await (await rig.peer()).silent()
 
 
-async def test_resends_of_a_large_message_under_backpressure(begin: Callable[..., Any]) -> None:
+async def test_resends_of_a_large_message_under_backpressure_are_all_answered(
+    begin: Callable[..., Any],
+) -> None:
     rig: V1Rig = await begin(LinkOptions(linger=0.3, write_high_water=10_000, max_unsent=10_000))
     peer = await rig.peer()
     await peer.set_up()
@@ -545,7 +547,7 @@ async def test_resends_of_a_large_message_under_backpressure(begin: Callable[...
         pass
 
 
-async def test_the_server_s_stop_answers_what_is_owed(v1_rig: V1Rig) -> None:
+async def test_the_servers_stop_answers_what_is_owed(v1_rig: V1Rig) -> None:
     peer = await v1_rig.peer()
     await peer.set_up()
     stopping = asyncio.create_task(v1_rig.broker.stop())
@@ -561,7 +563,7 @@ async def test_the_server_s_stop_answers_what_is_owed(v1_rig: V1Rig) -> None:
         await peer.ask("hello")
 
 
-async def test_a_queue_s_properties_are_no_business_of_1x(v1_rig: V1Rig) -> None:
+async def test_a_1x_declaration_ignores_a_queues_properties(v1_rig: V1Rig) -> None:
     client = await v1_rig.rig.client("carol")
     await client.ask(Declare, queue={"name": "q", "ttl_ms": 60_000})
     peer = await v1_rig.peer()

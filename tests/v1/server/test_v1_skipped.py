@@ -32,7 +32,9 @@ async def ack_as_1_4_0(receiver: Peer, message_id: str) -> None:
         pass
 
 
-async def test_it_gets_a_whole_backlog(v1_rig: V1Rig, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_receiver_that_discards_pushes_gets_its_whole_backlog(
+    v1_rig: V1Rig, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(skipped, "SILENCE", 0.2)
     receiver = await backlog(v1_rig, IDS)
     sender = await v1_rig.peer("alice")
@@ -69,7 +71,7 @@ async def test_the_ack_of_a_new_message_does_not_hide_older_discarded_ones(
     assert sorted(seen) == sorted([*IDS, "new"])
 
 
-async def test_one_that_it_can_not_read_keeps_none_back(
+async def test_an_unreadable_message_holds_no_other_back(
     v1_rig: V1Rig, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(skipped, "SILENCE", 0.2)
@@ -82,7 +84,7 @@ async def test_one_that_it_can_not_read_keeps_none_back(
     assert seen == [each for each in IDS if each != "m-7"]
 
 
-async def test_a_slow_one_that_reads_all_is_soon_left_in_peace(
+async def test_a_slow_receiver_that_reads_everything_gets_at_most_one_duplicate(
     v1_rig: V1Rig, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(skipped, "SILENCE", 0.2)
@@ -103,7 +105,7 @@ async def test_a_slow_one_that_reads_all_is_soon_left_in_peace(
     assert sum(pushed.values()) <= 7
 
 
-async def test_one_that_acks_as_it_reads_gets_nothing_twice(
+async def test_a_receiver_that_acks_as_it_reads_gets_nothing_twice(
     v1_rig: V1Rig, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(skipped, "SILENCE", 0.2)
