@@ -73,7 +73,7 @@ def test_a_seed_repeats_the_faults() -> None:
 
 
 @pytest.mark.parametrize("fault", ["lost", "stuck", "shown_twice", "out_of_order"])
-def test_what_did_not_hold_is_noticed(fault: str) -> None:
+def test_any_broken_guarantee_fails_the_result(fault: str) -> None:
     def result(**faults: int) -> Result:
         return Result(1, {"node-killed": KindResult(faults=2)}, recovered=True, **faults)
 

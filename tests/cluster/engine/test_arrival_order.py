@@ -14,7 +14,7 @@ def add(order: ArrivalOrder[int], number: int, sender: str = "ann", *, now: floa
     return order.add(number, f"{sender} {number}", sender=sender, after=after, now=now)
 
 
-def test_what_has_overtaken_others_waits_for_them() -> None:
+def test_a_batch_that_has_overtaken_others_waits_for_them() -> None:
     order: ArrivalOrder[int] = ArrivalOrder()
     assert add(order, 7) == [7]  # nobody knows what came before
     assert add(order, 10) == add(order, 11) == add(order, 9) == []
@@ -25,19 +25,19 @@ def test_what_has_overtaken_others_waits_for_them() -> None:
     assert not order
 
 
-def test_what_follows_an_earlier_channel_waits_for_what_is_between() -> None:
+def test_the_order_continues_from_the_batches_of_an_earlier_channel() -> None:
     order: ArrivalOrder[int] = ArrivalOrder({"ann 4": "ann", "ann 6": "ann"})
     assert add(order, 9) == add(order, 8) == []
     assert add(order, 6) == [6]  # somebody works on it, and has done 5
     assert add(order, 7) == [7, 8, 9]
 
 
-def test_what_comes_again_does_not_wait() -> None:
+def test_a_redelivered_batch_does_not_wait() -> None:
     order: ArrivalOrder[int] = ArrivalOrder()
     assert [add(order, number) for number in (5, 6, 5, 6, 7)] == [[5], [6], [5], [6], [7]]
 
 
-def test_what_waits_in_vain_is_released_as_it_came() -> None:
+def test_flush_releases_waiting_batches_in_order_of_arrival() -> None:
     order: ArrivalOrder[int] = ArrivalOrder()
     add(order, 1)
     assert add(order, 5) == add(order, 3) == []
@@ -45,7 +45,7 @@ def test_what_waits_in_vain_is_released_as_it_came() -> None:
     assert not order
 
 
-def test_what_waits_in_vain_stays_behind_what_it_follows() -> None:
+def test_flush_keeps_a_batch_behind_its_predecessor() -> None:
     order: ArrivalOrder[int] = ArrivalOrder()
     add(order, 1)
     assert add(order, 9) == add(order, 5) == add(order, 6) == add(order, 4) == []

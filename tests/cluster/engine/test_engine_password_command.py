@@ -19,7 +19,7 @@ from support.rabbitmq import Vhost
 pytestmark = pytest.mark.extended
 
 
-async def test_a_server_starts_with_them_and_goes_on_without(
+async def test_a_server_needs_its_password_commands_only_to_start(
     vhost: Vhost, database: DatabaseSection, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(key_service_watch, "KEY_SERVICE_RETRY", 0.01)

@@ -201,7 +201,7 @@ def test_a_bad_url_is_refused_without_showing_a_password(tmp_path: Path, url: st
     assert PASSWORD not in str(raised.value)
 
 
-def test_warnings_about_tls(tmp_path: Path) -> None:
+def test_only_a_management_url_without_tls_gets_a_warning(tmp_path: Path) -> None:
     (warning,) = rabbitmq_warnings(load(tmp_path, "http://mq:15672"))
     assert "http://mq:15672" in warning
     settings = load(tmp_path, "https://mq:15671", 'ca_cert_path = "ca.crt"')

@@ -50,7 +50,9 @@ class ObservedQueue:
         pytest.param([(5, 3), (900, 0), (905, 0), (910, 3)], 905, id="drained"),
     ],
 )
-def test_the_age_by_counts_alone(counts: list[tuple[int, int]], since: int) -> None:
+def test_a_backlogs_age_is_derived_from_counts_alone(
+    counts: list[tuple[int, int]], since: int
+) -> None:
     assert ObservedQueue(*counts).since == since
 
 

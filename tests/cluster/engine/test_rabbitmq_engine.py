@@ -653,7 +653,7 @@ async def test_a_connection_has_fewer_channels_where_rabbitmq_allows_fewer(
 # --- stopping -----------------------------------------------------------------------------------
 
 
-async def test_it_can_stop_at_any_moment(vhost: Vhost, topology: PostgresTopology) -> None:
+async def test_the_engine_can_stop_at_any_moment(vhost: Vhost, topology: PostgresTopology) -> None:
     for step in range(12):
         async with asyncio.timeout(10), running(vhost, topology) as found:
             await found.declare_queue(QueueSpec("q"))

@@ -172,7 +172,7 @@ async def test_rabbitmq_agrees_on_which_policies_apply(
         ("all", {"of-a-plug-in": [1]}, ["unknown"]),
     ],
 )
-def test_keys_of_newer_versions_and_of_plug_ins(
+def test_keys_of_newer_versions_and_of_plug_ins_are_classified(
     apply_to: str, definition: dict[str, Any], effects: list[str]
 ) -> None:
     found = find_hazards("policy", [RabbitPolicy("p", "", definition, apply_to)])
@@ -192,7 +192,7 @@ def test_a_key_is_not_in_force_where_an_operator_policy_corrects_it() -> None:
 # --- who is told --------------------------------------------------------------------------------
 
 
-def test_config_check(
+def test_config_check_reports_harmful_policies_or_why_it_could_not_look(
     vhost: Vhost,
     engine_keys: dict[str, str],
     tmp_path: Path,

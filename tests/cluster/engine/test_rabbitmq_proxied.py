@@ -36,7 +36,7 @@ def site(blue: Node, green: Node, tmp_path: Path) -> Iterator[Site]:
         made.close()
 
 
-async def test_its_virtual_host_moves_while_clients_work(
+async def test_the_engines_virtual_host_moves_while_clients_work(
     site: Site, topology: PostgresTopology
 ) -> None:
     where = (("127.0.0.1", site.port),)

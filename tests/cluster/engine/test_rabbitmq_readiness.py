@@ -27,7 +27,7 @@ pytestmark = pytest.mark.extended
 NODE = "blue"
 
 
-async def test_it_is_not_ready_during_an_alarm_or_without_a_node(
+async def test_the_server_is_not_ready_during_an_alarm_or_without_a_node(
     rabbitmq_alone: RabbitMQ,
     topology: PostgresTopology,
     tmp_path: Path,

@@ -17,7 +17,7 @@ pytestmark = pytest.mark.extended
         pytest.param('{"unknown": ' + "[" * 100_000, id="deeply nested"),
     ],
 )
-def test_a_state_that_can_not_be_decoded_is_none(text: str | bytes) -> None:
+def test_a_state_that_cannot_be_decoded_is_none(text: str | bytes) -> None:
     assert messages.read(Basic.Properties(headers={messages.HEADER: text})) is None
 
 
@@ -29,6 +29,6 @@ def nested(depth: int) -> list:
 
 
 @pytest.mark.parametrize("value", [1e300, nested(2000)], ids=["large double", "deeply nested"])
-def test_a_header_that_can_not_be_written_again_is_left_out(value: object) -> None:
+def test_a_header_that_cannot_be_written_again_is_left_out(value: object) -> None:
     found = Basic.Properties(headers={"odd": value, "plain": 1})
     assert messages.foreign_properties(found, "id").headers == {"plain": 1}
