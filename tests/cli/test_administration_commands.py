@@ -52,7 +52,7 @@ def test_queues_are_declared_listed_and_deleted(capsys: Capture) -> None:
     assert (status, said["error"]) == (3, "not-found")
 
 
-def test_a_group_alone_lists(capsys: Capture) -> None:
+def test_a_command_group_without_a_subcommand_lists_its_objects(capsys: Capture) -> None:
     for group in ("queues", "exchanges", "dead"):
         capsys.readouterr()
         assert run([group]) == run([group, "list"]) == 0
@@ -69,7 +69,9 @@ def test_deleting_asks_first(capsys: Capture) -> None:
     assert run(["queues", "delete", "jobs", "--if-empty", "--if-unused"]) == 0
 
 
-def test_exchanges_and_bindings(tmp_path: Path, capsys: Capture) -> None:
+def test_exchanges_and_bindings_are_declared_listed_and_deleted(
+    tmp_path: Path, capsys: Capture
+) -> None:
     assert run(["queues", "declare", "jobs"]) == 0
     assert run(["exchanges", "declare", "news", "--type", "topic"]) == 0
     for key, warned in (("sport*", True), ("sport.>", True), ("sport.#", False)):
@@ -158,7 +160,9 @@ def test_dead_letters_are_listed_and_redriven(tmp_path: Path, capsys: Capture) -
     assert sorted(capsys.readouterr().out.split()) == ["one", "two"]
 
 
-def test_status(broker: Broker, capsys: Capture) -> None:
+def test_status_shows_the_servers_parts_connections_and_consumers(
+    broker: Broker, capsys: Capture
+) -> None:
     status, parts = run_json(capsys, "status")
     assert status == 0
     assert list(parts) == ["server", "engine", "journal", "catalog", "log", "audit", "ends"]
@@ -208,6 +212,8 @@ def test_a_message_is_traced(tmp_path: Path, capsys: Capture) -> None:
         ("two words", 2, "usage"),
     ],
 )
-def test_what_can_not_be_traced(capsys: Capture, message: str, status: int, code: str) -> None:
+def test_an_untraceable_id_is_reported_with_its_error_code(
+    capsys: Capture, message: str, status: int, code: str
+) -> None:
     found, said = run_json(capsys, "trace", message)
     assert (found, said["error"]) == (status, code)

@@ -93,7 +93,7 @@ def test_a_restore_says_that_it_undoes_revocations_and_access_rules(
     assert (status, len(done["warnings"])) == (0, 3)
 
 
-def test_a_backup_while_the_first_segment_is_made(tmp_path: Path) -> None:
+def test_a_backup_leaves_out_a_first_segment_that_is_being_made(tmp_path: Path) -> None:
     deployment = make_deployment(tmp_path)
     writer = Writer(deployment.server_dir / "data" / "journal")
     (deployment.server_dir / "data" / "journal" / "segment-000000000001").touch()
@@ -190,7 +190,7 @@ def test_a_damaged_backup_is_not_restored(
     assert [entry.name for entry in tmp_path.iterdir() if "restored" in entry.name] == []
 
 
-def test_a_backup_with_a_part_missing(
+def test_a_backup_with_a_part_missing_is_not_restored(
     deployment: Deployment, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     backup = backed_up(deployment, tmp_path / "backup")
@@ -209,7 +209,7 @@ def test_a_backup_with_a_part_missing(
         ('{"format": 1, "made": "", "software": "", "files": {}}', "config.toml"),
     ],
 )
-def test_an_invalid_manifest(
+def test_an_invalid_manifest_is_refused(
     deployment: Deployment,
     tmp_path: Path,
     capsys: pytest.CaptureFixture[str],
@@ -228,7 +228,7 @@ def test_an_invalid_manifest(
 @pytest.mark.parametrize(
     "name", ["../evil", "journal/../../evil", "/evil", "journal/", "evil", "journal/a/b"]
 )
-def test_a_manifest_can_not_make_it_write_elsewhere(
+def test_a_manifest_cannot_make_it_write_elsewhere(
     deployment: Deployment, tmp_path: Path, capsys: pytest.CaptureFixture[str], name: str
 ) -> None:
     backup = backed_up(deployment, tmp_path / "backup")
@@ -264,7 +264,7 @@ def test_a_damaged_payload_is_no_reason_to_have_no_backup(
     assert contents(tmp_path / "restored")[f"data/journal/{segment.name}"] == segment.read_bytes()
 
 
-def test_a_part_that_can_not_be_read_is_named(
+def test_a_part_that_cannot_be_read_is_named(
     deployment: Deployment, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     (deployment.server_dir / "crl.pem").unlink()

@@ -71,7 +71,7 @@ def done(*words: object) -> None:
     assert run([*map(str, words)]) == 0
 
 
-async def test_clients_and_broker_of_a_company(
+async def test_clients_and_broker_work_with_a_companys_certificates(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: Capture
 ) -> None:
     monkeypatch.chdir(tmp_path)

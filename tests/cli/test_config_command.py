@@ -24,7 +24,9 @@ def deployment(tmp_path_factory: pytest.TempPathFactory, tmp_path: Path) -> Depl
     return copied_deployment(tmp_path_factory, tmp_path)
 
 
-def test_a_valid_configuration(deployment: Deployment, capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_valid_configuration_passes_the_check(
+    deployment: Deployment, capsys: pytest.CaptureFixture[str]
+) -> None:
     assert run(["config", "check", "--home", str(deployment.home)]) == 0
     said = capsys.readouterr().out
     assert said.startswith(str(deployment.config))
@@ -36,7 +38,7 @@ def test_a_valid_configuration(deployment: Deployment, capsys: pytest.CaptureFix
 
 @pytest.mark.extended
 @pytest.mark.needs("cluster")
-def test_a_cluster_s_configuration_is_checked_without_a_connection(
+def test_a_clusters_configuration_is_checked_without_a_connection(
     deployment: Deployment, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with socket.create_server(("127.0.0.1", 0)) as listener:
@@ -70,7 +72,7 @@ def test_a_zeromq_listener_is_named(
     assert json.loads(capsys.readouterr().out)["zmq_address"] == "zmq+tls://[::1]:7444"
 
 
-def test_what_is_shown_is_a_configuration(
+def test_the_output_of_config_show_is_a_valid_configuration(
     deployment: Deployment, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert run(["config", "show", "--config", str(deployment.config)]) == 0
@@ -78,7 +80,9 @@ def test_what_is_shown_is_a_configuration(
     assert run(["config", "check", "--config", str(deployment.config)]) == 0
 
 
-def test_an_encrypted_key(deployment: Deployment, capsys: pytest.CaptureFixture[str]) -> None:
+def test_an_encrypted_key_needs_its_password_file(
+    deployment: Deployment, capsys: pytest.CaptureFixture[str]
+) -> None:
     path = deployment.server_dir / "server.key"
     key = load_pem_private_key(path.read_bytes(), None)
     encrypted = BestAvailableEncryption(b"geheim")

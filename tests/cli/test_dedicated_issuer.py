@@ -158,7 +158,7 @@ async def test_a_new_key_follows_the_version_of_an_expired_certificate(issuer: I
         await passes(sender, billing)
 
 
-async def test_a_broker_without_the_setting_refuses(issuer: Issuer) -> None:
+async def test_a_broker_without_the_setting_refuses_the_key_record(issuer: Issuer) -> None:
     shop = issuer.identity("shop")
     async with (
         running_broker(issuer.deployment(), tls={"crl_path": None}) as broker,
@@ -188,7 +188,7 @@ def test_an_import_without_the_setting_refuses_each_difference(
     assert (after.certificate, after.settings.dedicated_issuer) == (before, False)
 
 
-def test_what_still_counts_with_the_setting(issuer: Issuer) -> None:
+def test_revocation_and_client_usage_are_still_checked_with_the_setting(issuer: Issuer) -> None:
     ca = [odd.der(issuer.ca.certificate)]
 
     def check(verifier: ChainVerifier, **more: Any) -> None:
@@ -320,7 +320,7 @@ def test_the_setting_is_refused_with_our_own_ca(tmp_path: Path) -> None:
     assert run(["config", "check", "--config", str(made.config)]) == 5
 
 
-def test_such_an_identity_can_be_exported(issuer: Issuer, tmp_path: Path) -> None:
+def test_an_identity_of_a_dedicated_issuer_can_be_exported(issuer: Issuer, tmp_path: Path) -> None:
     file, copy = str(tmp_path / "file"), tmp_path / "copy"
     assert (
         run(["identity", "export", str(issuer.identity("pay").path), file, "--no-passphrase"]) == 0

@@ -18,7 +18,7 @@ pytestmark = pytest.mark.extended
 __all__ = ["deployment"]
 
 
-def test_a_killed_broker_delivers_it_in_time(
+def test_delayed_messages_arrive_when_due_after_a_broker_is_killed(
     deployment: Deployment,
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,

@@ -33,7 +33,7 @@ MEMBERS = {
 }
 
 
-def test_the_result_as_json(tmp_path: Path) -> None:
+def test_the_demo_reports_no_loss_as_json_and_leaves_nothing(tmp_path: Path) -> None:
     process = start(tmp_path, "--messages", str(COUNT), "--json")
     output, errors = process.communicate(timeout=200)
     assert process.returncode == 0, errors
@@ -49,7 +49,7 @@ def test_the_result_as_json(tmp_path: Path) -> None:
     assert processes_in(tmp_path) == []
 
 
-def test_with_the_receivers_key_on_a_token(tmp_path: Path) -> None:
+def test_the_demo_runs_with_the_receivers_key_on_a_token(tmp_path: Path) -> None:
     """The receiver opens messages, also after a kill, with a key that never leaves the token."""
     softhsm.require()
     kept = tmp_path / "kept"
@@ -72,7 +72,9 @@ def test_with_the_receivers_key_on_a_token(tmp_path: Path) -> None:
 
 
 @pytest.mark.extended
-def test_a_table_and_where_to_look_next(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_the_demo_prints_a_table_and_can_keep_its_files(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     kept = tmp_path / "kept"
     process = start(tmp_path, "--messages", "500", "--no-kill", "--keep", str(kept))
     output, errors = process.communicate(timeout=200)
@@ -161,7 +163,7 @@ def test_a_loss_shows_in_the_table_and_the_exit_status(
     assert "DIFFERENT" in capsys.readouterr().out
 
 
-def test_the_lines_are_this_machine_s_own() -> None:
+def test_the_lines_are_this_machines_own() -> None:
     lines, source = real_lines(5000)
     assert len(lines) == 5000
     assert all(line.endswith(b"\n") and line.count(b"\n") == 1 for line in lines)
@@ -169,7 +171,7 @@ def test_the_lines_are_this_machine_s_own() -> None:
 
 
 @pytest.mark.extended
-def test_python_s_library_is_there_when_nothing_else_is(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_pythons_library_is_there_when_nothing_else_is(monkeypatch: pytest.MonkeyPatch) -> None:
     def library_only(path: Path, pattern: str):
         return iter(()) if pattern in {"*", "*.list"} else Path.rglob(path, pattern)
 

@@ -66,7 +66,7 @@ def test_an_error_is_one_line(capsys: pytest.CaptureFixture[str]) -> None:
 
 
 @pytest.mark.parametrize("as_json", [False, True])
-def test_an_error_that_quotes_a_peer_can_not_steer_the_terminal(
+def test_an_error_that_quotes_a_peer_cannot_steer_the_terminal(
     as_json: bool, capsys: pytest.CaptureFixture[str]
 ) -> None:
     cli_errors.show_error("no \x1b[2J\x9b2J\nqueue", "x", as_json=as_json)
@@ -115,7 +115,7 @@ def test_wrong_usage_as_json(capsys: pytest.CaptureFixture[str]) -> None:
     assert json.loads(capsys.readouterr().err)["error"] == "usage"
 
 
-def test_version(capsys: pytest.CaptureFixture[str]) -> None:
+def test_the_version_option_prints_the_version(capsys: pytest.CaptureFixture[str]) -> None:
     assert run(["--version"]) == 0
     assert capsys.readouterr().out.startswith("ciphermq 2.")
 

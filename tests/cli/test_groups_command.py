@@ -36,7 +36,9 @@ def deployment(
         yield made
 
 
-def test_the_life_of_a_group(deployment: Deployment, capsys: Capture, tmp_path: Path) -> None:
+def test_a_group_is_created_used_changed_and_deleted(
+    deployment: Deployment, capsys: Capture, tmp_path: Path
+) -> None:
     status, made = run_json(capsys, "groups", "create", GROUP, "bob", "--days", "7")
     assert (status, made["members"], made["without_key"]) == (0, ["alice", "bob"], [])
     status, shown = run_json(capsys, "groups", "show", GROUP, "--identity", "carol")
@@ -63,7 +65,9 @@ def test_the_life_of_a_group(deployment: Deployment, capsys: Capture, tmp_path: 
     assert run_json(capsys, "groups") == (0, [])
 
 
-def test_bad_input(deployment: Deployment, capsys: Capture) -> None:
+def test_invalid_group_commands_fail_with_their_error_codes(
+    deployment: Deployment, capsys: Capture
+) -> None:
     for words, error in (
         (("create", "jobs"), "usage"),
         (("create", "bob/jobs"), "usage"),
@@ -99,7 +103,7 @@ def test_groups_go_along_when_an_identity_is_copied(
     assert (status, found["group"]) == (0, GROUP)
 
 
-def test_completion(deployment: Deployment) -> None:
+def test_completion_offers_an_identitys_groups(deployment: Deployment) -> None:
     assert run(["groups", "create", GROUP]) == 0
 
     def complete(text: str, identity: str = "alice") -> list[str]:

@@ -63,7 +63,7 @@ def test_another_broker_at_that_port_is_not_taken_for_it(
         assert "http.address" in said["message"]
 
 
-def test_what_can_not_be_asked(
+def test_a_malformed_silent_or_missing_address_is_reported(
     deployment: Deployment, capsys: Capture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for typed in (

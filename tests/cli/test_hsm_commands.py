@@ -62,7 +62,7 @@ def refuses(capsys: Capture, status: int, *words: object) -> str:
 # --- list, make-key, roundtrip --------------------------------------------------------------------
 
 
-def test_the_walk_through(hsm: SoftHsm, capsys: Capture) -> None:
+def test_the_walk_through_makes_keys_and_passes_a_round_trip(hsm: SoftHsm, capsys: Capture) -> None:
     said = says(capsys, "hsm", "list")
     assert str(hsm.module) in said
     assert "test token" in said
@@ -108,7 +108,9 @@ def test_a_module_that_is_broken_hides_no_other(
     assert str(broken) in refuses(capsys, 2, "hsm", "list", "--module", broken)
 
 
-def test_invalid_input(hsm: SoftHsm, capsys: Capture, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_invalid_input_is_refused_with_its_cause(
+    hsm: SoftHsm, capsys: Capture, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setenv("CIPHERMQ_PIN", "9999")
     said = refuses(capsys, 2, "hsm", "list", "--token", "test token")
     assert "PIN" in said
@@ -180,7 +182,7 @@ def received_by_carol(capsys: Capture) -> str:
     return out
 
 
-def test_from_an_identity_on_a_token_to_its_messages(
+def test_an_identity_on_a_token_receives_messages(
     hsm: SoftHsm, deployment: Deployment, broker: Broker, capsys: Capture
 ) -> None:
     said = says(capsys, "identity", "add", "carol", "--token", hsm.label, "--signing-key", "new")
@@ -203,7 +205,7 @@ def test_from_an_identity_on_a_token_to_its_messages(
     assert received_by_carol(capsys) == "one\ntwo\n"
 
 
-def test_messages_by_a_key_that_wants_the_pin_each_time(
+def test_a_key_that_needs_the_pin_for_each_use_sends_and_receives(
     hsm: SoftHsm, deployment: Deployment, broker: Broker, capsys: Capture
 ) -> None:
     usages = ("--usage-sign", "--usage-derive", "--always-auth")
@@ -236,7 +238,7 @@ def test_a_terminal_shows_that_a_token_is_waited_for(
     assert got == "one\n"
 
 
-def test_a_request_from_another_machine(
+def test_a_token_identity_is_enrolled_from_another_machine(
     hsm: SoftHsm, deployment: Deployment, capsys: Capture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     home = deployment.home
@@ -264,7 +266,9 @@ def test_a_request_from_another_machine(
     assert "'dora'" in refuses(capsys, 5, "ca", "sign", "forged", "forged.signed", "--home", home)
 
 
-def test_options_that_need_a_token(hsm: SoftHsm, deployment: Deployment, capsys: Capture) -> None:
+def test_misused_token_options_are_refused(
+    hsm: SoftHsm, deployment: Deployment, capsys: Capture
+) -> None:
     for option in ("--key", "--signing-key"):
         said = refuses(capsys, 2, "identity", "add", "carol", option, "0a")
         assert option in said
@@ -280,7 +284,7 @@ def test_options_that_need_a_token(hsm: SoftHsm, deployment: Deployment, capsys:
 # --- wrapping -------------------------------------------------------------------------------------
 
 
-def test_an_identitys_files_and_back(
+def test_an_identitys_files_are_wrapped_and_unwrapped(
     hsm: SoftHsm, deployment: Deployment, capsys: Capture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     says(capsys, "hsm", "make-key", "--type", "rsa", "--bits", "2048", "--id", "0c")
@@ -303,7 +307,7 @@ def test_an_identitys_files_and_back(
 
 
 @pytest.mark.parametrize("kind", ["rsa", "p256"])
-def test_the_at_rest_key_and_back(
+def test_the_at_rest_key_is_wrapped_and_unwrapped(
     hsm: SoftHsm, deployment: Deployment, capsys: Capture, kind: str,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:  # fmt: skip

@@ -109,7 +109,9 @@ def test_without_a_terminal_one_line_says_that_keys_have_no_passphrase(
     assert capsys.readouterr().err == ""
 
 
-def test_several_at_once_and_what_is_next(deployment: Deployment, capsys: Capture) -> None:
+def test_add_makes_several_identities_and_prints_the_next_step(
+    deployment: Deployment, capsys: Capture
+) -> None:
     said = says(capsys, "identity", "add", "bob", "carol", "--suite", "x25519")
     assert str(deployment.identity("bob")) in said
     assert str(deployment.identity("carol")) in said
@@ -144,7 +146,7 @@ def test_keys_are_encrypted_when_there_is_a_passphrase(
         (["bob", "--url", "http://localhost"], "cmq://"),
     ],
 )
-def test_what_can_t_be_made(
+def test_a_refused_add_issues_no_certificate(
     deployment: Deployment, capsys: Capture, words: list[str], named: str
 ) -> None:
     before = {item.certificate for item in deployment.authority.issued()}
@@ -162,7 +164,9 @@ def test_a_name_whose_key_is_elsewhere_is_not_given_away(
     assert deployment.load("alice").name == "alice"
 
 
-def test_no_deployment_here(deployment: Deployment, capsys: Capture, tmp_path: Path) -> None:
+def test_add_without_a_deployment_names_the_missing_ca(
+    deployment: Deployment, capsys: Capture, tmp_path: Path
+) -> None:
     said = refuses(capsys, 2, "identity", "add", "bob", "--home", tmp_path / "nowhere")
     assert str(tmp_path / "nowhere" / "ca") in said
     said = refuses(
@@ -174,7 +178,7 @@ def test_no_deployment_here(deployment: Deployment, capsys: Capture, tmp_path: P
 # --- list and show --------------------------------------------------------------------------------
 
 
-def test_the_list_has_each_identity_s_status(
+def test_the_list_has_each_identitys_status(
     deployment: Deployment, capsys: Capture, laptop: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     deployment.add("brief", lifetime=29 * limits.DAY)
@@ -219,7 +223,7 @@ def test_show_opens_no_key(deployment: Deployment, capsys: Capture) -> None:
     assert shown["key_record_version"] > 0
 
 
-def test_show_warns(
+def test_show_warns_of_an_expiring_certificate(
     deployment: Deployment, capsys: Capture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     wait(monkeypatch, days=337)
@@ -275,7 +279,7 @@ def test_an_export_of_unencrypted_keys_warns(deployment: Deployment, capsys: Cap
 
 
 @pytest.mark.parametrize("content", [b"", b"hello", b"-----BEGIN CIPHERMQ IDENTITY-----\nAAAA"])
-def test_a_file_that_is_no_identity(
+def test_importing_a_file_that_is_not_an_identity_is_refused(
     deployment: Deployment, capsys: Capture, laptop: Path, content: bytes
 ) -> None:
     Path("odd").write_bytes(content)
@@ -288,7 +292,7 @@ def test_a_file_that_is_no_identity(
 
 
 @pytest.mark.extended
-def test_an_identity_made_where_it_lives(
+def test_request_sign_and_import_move_no_private_key(
     deployment: Deployment, capsys: Capture, laptop: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("CIPHERMQ_PASSPHRASE", "carol's own")
@@ -315,7 +319,7 @@ def test_an_identity_made_where_it_lives(
     assert carol.url == "cmq://localhost:7443"
 
 
-def test_a_request_to_renew(
+def test_a_renewal_by_request_keeps_the_key(
     deployment: Deployment, capsys: Capture, laptop: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     home = deployment.home
@@ -333,7 +337,7 @@ def test_a_request_to_renew(
     assert after.serial_number != before.serial_number
 
 
-def test_an_answer_without_a_request_here(
+def test_importing_an_answer_needs_the_directory_of_its_request(
     deployment: Deployment, capsys: Capture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     says(capsys, "identity", "request", "carol", "--to", "elsewhere")
@@ -342,7 +346,9 @@ def test_an_answer_without_a_request_here(
     says(capsys, "identity", "import", "carol.signed", "--to", "elsewhere")
 
 
-def test_what_the_ca_does_not_sign(deployment: Deployment, capsys: Capture) -> None:
+def test_the_ca_refuses_a_conflicting_or_malformed_request(
+    deployment: Deployment, capsys: Capture
+) -> None:
     def request_file(request: x509.CertificateSigningRequest) -> str:
         Path("r").write_bytes(request.public_bytes(odd.Encoding.PEM))
         return "r"
@@ -367,7 +373,9 @@ def test_what_the_ca_does_not_sign(deployment: Deployment, capsys: Capture) -> N
 # --- renew ----------------------------------------------------------------------------------------
 
 
-def test_a_renewal_here(deployment: Deployment, capsys: Capture) -> None:
+def test_a_local_renewal_keeps_the_key_unless_a_new_one_is_asked_for(
+    deployment: Deployment, capsys: Capture
+) -> None:
     before = deployment.load("alice").certificate
     status, done = run_json(capsys, "identity", "renew", "alice")
     after = deployment.load("alice").certificate
@@ -380,7 +388,7 @@ def test_a_renewal_here(deployment: Deployment, capsys: Capture) -> None:
     assert deployment.load("alice").certificate.public_key() != before.public_key()
 
 
-def test_a_renewal_of_one_that_lives_elsewhere(
+def test_renewing_a_remote_identity_writes_a_file_to_import(
     deployment: Deployment, capsys: Capture, laptop: Path
 ) -> None:
     says(capsys, "identity", "request", "carol", "--to", "elsewhere")
@@ -415,7 +423,7 @@ def test_the_next_crl_goes_where_it_is_needed(deployment: Deployment, capsys: Ca
     assert "CRL 3" in says(capsys, "ca", "crl")
 
 
-def test_the_broker_s_certificate_is_renewed(deployment: Deployment, capsys: Capture) -> None:
+def test_the_brokers_certificate_is_renewed(deployment: Deployment, capsys: Capture) -> None:
     path = deployment.server_dir / "server.crt"
     before = x509.load_pem_x509_certificate(path.read_bytes())
     status, done = run_json(capsys, "ca", "server")
@@ -428,7 +436,7 @@ def test_the_broker_s_certificate_is_renewed(deployment: Deployment, capsys: Cap
     assert "queue.example.org" in said
 
 
-def test_the_ca_s_status(
+def test_ca_status_shows_counts_and_warnings(
     deployment: Deployment, capsys: Capture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     status, about = run_json(capsys, "ca", "status")
@@ -447,7 +455,7 @@ def test_the_ca_s_status(
 
 
 @pytest.mark.extended
-def test_a_ca_under_a_passphrase(
+def test_an_encrypted_ca_issues_only_with_its_passphrase(
     deployment: Deployment, capsys: Capture, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     home = make(tmp_path / "second", now_ms=now_ms(), passphrase="the CA's", cost=CHEAP).home
@@ -496,7 +504,9 @@ def test_a_mistyped_passphrase_is_asked_for_again(
     assert not (home / "identities" / "carol").exists()
 
 
-def test_which_signing_usage_is_issued(deployment: Deployment, capsys: Capture) -> None:
+def test_ca_usage_selects_the_signing_usage_of_new_certificates(
+    deployment: Deployment, capsys: Capture
+) -> None:
     assert names.SIGNING_USAGE.dotted_string in says(capsys, "ca", "usage")
     assert names.OLD_SIGNING_USAGE.dotted_string in says(capsys, "ca", "usage", "old")
     says(capsys, "identity", "add", "bob", "--no-passphrase")

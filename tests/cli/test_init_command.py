@@ -69,7 +69,7 @@ def test_everything_is_there_and_the_server_can_read_it(
     assert settings.access.administrators == ("admin",)
 
 
-def test_the_broker_s_certificate_is_for_its_hosts_and_for_nothing_else(
+def test_the_brokers_certificate_is_for_its_hosts_and_for_nothing_else(
     directory: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     status, made = init(
@@ -95,7 +95,7 @@ def test_the_broker_s_certificate_is_for_its_hosts_and_for_nothing_else(
         (["--listen", "::", "--port", "0"], Address("::", 0)),
     ],
 )
-def test_it_listens_where_its_clients_are(
+def test_init_chooses_a_listen_address_that_its_clients_can_reach(
     directory: Path, capsys: pytest.CaptureFixture[str], words: list[str], address: Address
 ) -> None:
     assert init(capsys, "d", *words)[0] == 0
@@ -136,7 +136,7 @@ def test_a_mistake_leaves_nothing_behind(
     assert list(directory.iterdir()) == []
 
 
-def test_people_are_told_what_is_what_and_what_is_next(
+def test_init_warns_of_unencrypted_keys_and_prints_the_next_steps(
     directory: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert run(["init", "--no-passphrase"]) == 0
@@ -149,7 +149,7 @@ def test_people_are_told_what_is_what_and_what_is_next(
     assert "--home 'my home'" in capsys.readouterr().out
 
 
-def test_the_environment_may_say_where(
+def test_ciphermq_home_chooses_the_directory(
     directory: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("CIPHERMQ_HOME", str(directory / "elsewhere"))
@@ -197,7 +197,7 @@ def test_a_passphrase_from_a_file_of_windows_is_the_one_that_a_person_types(
     assert run(["ca", "crl", "--home", "d"]) == 0
 
 
-def test_without_a_terminal_it_says_how_to_give_a_passphrase(
+def test_without_a_terminal_init_says_how_to_give_a_passphrase(
     directory: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert run(["init", "d"]) == 2
@@ -213,7 +213,7 @@ def test_without_a_terminal_it_says_how_to_give_a_passphrase(
 
 
 @pytest.mark.extended
-def test_without_a_terminal_it_says_that_the_administrator_s_keys_have_no_passphrase(
+def test_without_a_terminal_it_says_that_the_administrators_keys_have_no_passphrase(
     directory: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("CIPHERMQ_PASSPHRASE", "the CA's")
@@ -243,7 +243,7 @@ def test_a_command_that_was_pasted_behind_it_is_no_passphrase(directory: Path) -
 
 
 @pytest.mark.extended
-def test_at_a_terminal_it_asks(directory: Path) -> None:
+def test_at_a_terminal_init_asks_for_a_passphrase_without_echo(directory: Path) -> None:
     with Terminal("init", "d", cwd=directory) as terminal:
         terminal.expect("New passphrase")
         terminal.type("correct horse", hidden=True)
@@ -303,7 +303,7 @@ def test_a_broker_whose_key_is_lost_gets_a_new_one(directory: Path) -> None:
     assert run(["config", "check", "--home", "d"]) == 0
 
 
-def test_where_there_is_no_identity_it_says_where_it_looked(
+def test_an_empty_identity_list_says_where_it_looked(
     directory: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert run(["identity", "list"]) == 0

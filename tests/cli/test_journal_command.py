@@ -24,7 +24,7 @@ def test_the_journal_is_found_from_any_of_its_parents(data: Path) -> None:
     assert {locate(path)[0] for path in (data.parent, data, data / "journal")} == {data / "journal"}
 
 
-def test_a_sound_log(data: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_verify_passes_a_sound_log(data: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert run(["journal", "verify", str(data)]) == 0
     out = capsys.readouterr().out.splitlines()
     assert "40 payloads" in out[0]
@@ -33,7 +33,9 @@ def test_a_sound_log(data: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert (status, found["payloads"], found["problems"], found["torn"]) == (0, 40, [], None)
 
 
-def test_a_running_brokers_log(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_verify_reads_a_running_brokers_log(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     writer = Writer(tmp_path / "data" / "journal")
     writer.write(10)
     status, found = run_json(capsys, "journal", "verify", tmp_path / "data")
@@ -95,7 +97,7 @@ def test_a_running_brokers_log_is_not_repaired(
     assert (status, said["error"]) == (6, "journal-in-use")
 
 
-def test_stats(data: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_stats_has_a_row_for_each_segment(data: Path, capsys: pytest.CaptureFixture[str]) -> None:
     status, rows = run_json(capsys, "journal", "stats", data)
     assert status == 0
     assert len(rows) > 1
@@ -107,7 +109,7 @@ def test_stats(data: Path, capsys: pytest.CaptureFixture[str]) -> None:
 
 
 @pytest.mark.parametrize("command", ["verify", "stats"])
-def test_where_there_is_no_log(
+def test_a_directory_without_a_log_is_named(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], command: str
 ) -> None:
     status, said = run_json(capsys, "journal", command, tmp_path)

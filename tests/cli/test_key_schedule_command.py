@@ -27,7 +27,9 @@ def deployment(
     return made
 
 
-def test_it_keeps_the_values_that_are_not_given(deployment: Deployment, capsys: Capture) -> None:
+def test_schedule_keeps_the_values_that_are_not_given(
+    deployment: Deployment, capsys: Capture
+) -> None:
     assert run(["keys", "schedule", "--every", "1d", "--offline", "2w"]) == 0
     assert run(["keys", "schedule", "--all", "--retention", "40"]) == 0
     capsys.readouterr()
@@ -102,7 +104,7 @@ def test_off_leaves_the_keys_as_released_clients_read_them(deployment: Deploymen
     assert not (alice.path / "sealing" / "seeds.json").exists()
 
 
-def test_keys_that_were_moved_for_a_mount(
+def test_keys_that_were_moved_for_a_mount_need_its_state_directory(
     deployment: Deployment, tmp_path: Path, capsys: Capture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     mount, state = tmp_path / "mount", tmp_path / "state"
@@ -128,7 +130,7 @@ def test_keys_that_were_moved_for_a_mount(
 
 
 @pytest.mark.parametrize("value", ["5", '"30 days"'])
-def test_it_repairs_an_invalid_schedule(
+def test_the_command_repairs_an_invalid_schedule(
     deployment: Deployment, capsys: Capture, value: str
 ) -> None:
     path = deployment.identity("alice") / "identity.toml"

@@ -64,7 +64,7 @@ def change_key(deployment: Deployment, name: str) -> None:
 # --- one's own ------------------------------------------------------------------------------------
 
 
-def test_one_s_own_key_needs_no_broker(deployment: Deployment, capsys: Capture) -> None:
+def test_ones_own_key_needs_no_broker(deployment: Deployment, capsys: Capture) -> None:
     alice = deployment.load("alice")
     status, shown = run_json(capsys, "keys", "show")
     assert status == 0
@@ -137,7 +137,7 @@ def test_a_key_is_fetched_verified_and_remembered(
     assert key_of(deployment, "bob")[:16] in capsys.readouterr().out
 
 
-def test_an_unknown_client_s_fingerprint_is_asked_for_once(
+def test_an_unknown_clients_fingerprint_is_asked_for_once(
     deployment: Deployment, broker: None, capsys: Capture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     status, error = run_json(capsys, "keys", "fingerprint", "bob", "--offline")
@@ -152,13 +152,17 @@ def test_an_unknown_client_s_fingerprint_is_asked_for_once(
     assert run_json(capsys, "keys", "fingerprint", "bob") == (0, expected)
 
 
-def test_nobody_of_that_name(deployment: Deployment, broker: None, capsys: Capture) -> None:
+def test_showing_an_unknown_clients_key_fails(
+    deployment: Deployment, broker: None, capsys: Capture
+) -> None:
     status, error = run_json(capsys, "keys", "show", "nobody")
     assert (status, error["error"]) == (5, "unknown-receiver")
     assert "'nobody'" in error["message"]
 
 
-def test_never_seen_and_no_broker(deployment: Deployment, capsys: Capture) -> None:
+def test_showing_an_unseen_key_without_a_broker_fails(
+    deployment: Deployment, capsys: Capture
+) -> None:
     assert run(["keys", "show", "bob"]) == 5
     assert "'bob'" in capsys.readouterr().err
 
@@ -182,7 +186,7 @@ def test_a_changed_key_is_shown_with_its_reason(
     assert f"ciphermq keys trust bob --fingerprint {new}" in err
 
 
-def test_it_is_trusted_by_its_fingerprint(
+def test_a_changed_key_is_trusted_by_its_fingerprint(
     deployment: Deployment, broker: None, capsys: Capture
 ) -> None:
     assert run(["keys", "show", "bob"]) == 0
@@ -203,7 +207,7 @@ def test_a_wrong_fingerprint_lets_nobody_in(
     assert "64" in capsys.readouterr().err
 
 
-def test_it_is_not_trusted_where_nobody_can_compare(
+def test_trust_without_a_terminal_needs_a_fingerprint(
     deployment: Deployment, broker: None, capsys: Capture
 ) -> None:
     capsys.readouterr()
@@ -213,7 +217,7 @@ def test_it_is_not_trusted_where_nobody_can_compare(
 
 
 @pytest.mark.parametrize(("answer", "status"), [("y", 0), ("n", 130)])
-def test_a_person_compares(
+def test_trust_shows_both_fingerprints_and_follows_the_answer(
     deployment: Deployment, broker: None, capsys: Capture, answer: str, status: int
 ) -> None:
     assert run(["keys", "show", "bob"]) == 0

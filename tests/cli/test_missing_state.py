@@ -387,7 +387,7 @@ def read_only(*directories: Path) -> Iterator[None]:
 
 
 @pytest.mark.parametrize("places", [1, 2, 3])
-def test_the_marker_of_a_read_only_configuration(
+def test_a_read_only_configuration_keeps_its_marker_elsewhere(
     server: Path, state_home: Path, places: int
 ) -> None:
     for path in server.rglob("*.marker"):
@@ -489,7 +489,7 @@ def test_a_restore_to_the_same_directory_uses_its_volume(
         start(server)
 
 
-def test_a_restore_with_an_absolute_path_into_its_own_directory(
+def test_a_restore_with_an_absolute_path_into_its_own_directory_works(
     server: Path, tmp_path: Path
 ) -> None:
     set_directory(server, server / "data")
@@ -551,7 +551,9 @@ def test_a_move_to_a_cluster_needs_the_old_catalog(server: Path) -> None:
             start(server)
 
 
-def test_a_catalog_in_postgresql(server: Path, capsys: Capture) -> None:
+def test_another_postgresql_catalog_stops_the_start_until_a_repair(
+    server: Path, capsys: Capture
+) -> None:
     with Postgres(required_binaries()) as postgres:
         use = partial(use_database, server, postgres)
         for name in ("first", "second", "third"):

@@ -17,7 +17,7 @@ def test_json_is_one_line(capsys: pytest.CaptureFixture[str]) -> None:
 
 
 @pytest.mark.parametrize("text", ["\x9b2J", "a\u2028b", "\u202ex", "\x7f", "é \U0001f511"])
-def test_json_can_not_steer_the_terminal_either(
+def test_json_cannot_steer_the_terminal_either(
     text: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     output.print_json({text: [text]})
@@ -35,7 +35,7 @@ def test_json_can_not_steer_the_terminal_either(
         ("\u202ex", "\\u202ex"),
     ],
 )
-def test_names_can_not_steer_the_terminal(text: str, shown: str) -> None:
+def test_names_cannot_steer_the_terminal(text: str, shown: str) -> None:
     assert output.printable(text) == shown
 
 
@@ -59,7 +59,7 @@ def test_fields_are_aligned(capsys: pytest.CaptureFixture[str]) -> None:
     assert capsys.readouterr().out == "a       yes\nlonger  01\nnone    -\n"
 
 
-def test_moments() -> None:
+def test_times_are_printed_as_iso_8601() -> None:
     assert output.moment(1_800_000_000_123) == "2027-01-15T08:00:00.123Z"
     assert output.moment(None) is None
     assert output.moment(0) is None

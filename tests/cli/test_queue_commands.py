@@ -54,5 +54,5 @@ def test_an_inbox_is_updated_and_shown(capsys: Capture) -> None:
         ("access check bob dead-letter queue:bob", 0),
     ],
 )
-def test_exit_status(command: str, status: int) -> None:
+def test_each_queue_command_exits_with_the_expected_status(command: str, status: int) -> None:
     assert run(command.split()) == status

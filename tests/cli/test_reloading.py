@@ -93,7 +93,7 @@ def start(deployment: Deployment, tmp_path: Path) -> Iterator[Callable[..., Runn
 
 
 @pytest.mark.parametrize("zmq", [pytest.param(False, id="tcp"), ZMQ])
-async def test_a_renewed_certificate_on_sighup(
+async def test_sighup_loads_a_renewed_certificate_and_keeps_connections(
     start: Callable[..., Running],
     deployment: Deployment,
     monkeypatch: pytest.MonkeyPatch,
@@ -123,7 +123,7 @@ async def test_a_renewed_certificate_on_sighup(
     assert broker.process.stop() == 0
 
 
-def test_sighup_while_it_starts(deployment: Deployment, tmp_path: Path) -> None:
+def test_the_server_survives_sighup_while_it_starts(deployment: Deployment, tmp_path: Path) -> None:
     """Held in the reading of its configuration, which comes through a pipe."""
     text = deployment.config.read_text()
     deployment.config.unlink()
@@ -141,7 +141,7 @@ def test_sighup_while_it_starts(deployment: Deployment, tmp_path: Path) -> None:
         process.kill()
 
 
-def test_sighup_while_it_ends(
+def test_sighup_does_not_disturb_a_shutdown(
     start: Callable[..., Running], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("PYTHONPATH", str(HANGUPS), prepend=os.pathsep)

@@ -46,7 +46,7 @@ def days_left(certificate: Any) -> int:
     return round((dates.validity_ms(certificate)[1] - now_ms()) / DAY_MS)
 
 
-def test_enrolment(tmp_path: Path, capsys: Capture) -> None:
+def test_ca_enrol_adds_lists_and_removes_clients(tmp_path: Path, capsys: Capture) -> None:
     made = make_deployment(tmp_path, ["alice", "revoked"])
     made.revoke("revoked")
     assert "enrol" in result(capsys, made, "ca", "renew", status=2)["message"]
@@ -161,7 +161,7 @@ def test_revoking_a_former_file_revokes_its_renewals(
     assert len(result(capsys, made, "ca", "revoke", file, "--reason", reason)["revoked"]) == count
 
 
-def test_renewing_many_by_hand(
+def test_identity_renew_takes_several_names_or_all_that_expire(
     tmp_path: Path, capsys: Capture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
@@ -188,7 +188,9 @@ def test_renewing_many_by_hand(
         result(capsys, made, "identity", "renew", *bad, status=2)
 
 
-def test_the_timer(tmp_path: Path, capsys: Capture, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_renewal_timer_is_hourly_and_needs_a_passphrase_source(
+    tmp_path: Path, capsys: Capture, monkeypatch: pytest.MonkeyPatch
+) -> None:
     home = tmp_path / "my CA"
     authority = Authority.create(home / "ca", passphrase="secret", now_ms=now_ms(), cost=CHEAP)
     authority.enrol(lambda _: Enrolment(("alice",)))

@@ -48,7 +48,7 @@ def ask(deployment: Deployment, broker: Broker, said: str, seconds: float) -> st
         return alice.request("bob", said, timeout=seconds).text
 
 
-def test_what_it_prints(
+def test_request_prints_the_reply_in_the_chosen_format(
     deployment: Deployment,
     broker: Broker,
     aside: ThreadPoolExecutor,
@@ -74,7 +74,7 @@ def test_what_it_prints(
         assert out == expected or (more == ("--json",) and expected in out)
 
 
-def test_no_reply_in_time(broker: Broker, tmp_path: Path, capsys: Capture) -> None:
+def test_an_unanswered_request_times_out(broker: Broker, tmp_path: Path, capsys: Capture) -> None:
     (tmp_path / "in").write_bytes(b"x")
     status, said = run_json(
         capsys, "request", "bob", tmp_path / "in", "--wait", "0.3", "-i", "alice"
@@ -141,7 +141,7 @@ def test_a_reply_too_large_is_reported(
         (["receive", "--unsubscribe"], "--exchange"),
     ],
 )
-def test_contradictory_options(
+def test_contradictory_options_are_a_usage_error(
     deployment: Deployment,
     monkeypatch: pytest.MonkeyPatch,
     capsys: Capture,

@@ -68,7 +68,9 @@ def test_a_client_is_revoked_everywhere_here(deployment: Deployment, capsys: Cap
         assert pem.blocks("X509 CRL", (directory / "crl.pem").read_bytes()) == (newest.der,)
 
 
-def test_it_says_what_it_did_and_what_comes_next(deployment: Deployment, capsys: Capture) -> None:
+def test_revoke_prints_the_serial_the_crl_and_where_it_was_installed(
+    deployment: Deployment, capsys: Capture
+) -> None:
     serial = Identity.load(deployment.identity("alice")).certificate.serial_number
     out, err = said(capsys, 0, "ca", "revoke", "alice")
     assert names.format_serial(serial) in out
@@ -78,7 +80,7 @@ def test_it_says_what_it_did_and_what_comes_next(deployment: Deployment, capsys:
     assert err == ""
 
 
-def test_again_changes_nothing_but_installs_the_crl(
+def test_a_repeated_revocation_changes_nothing_but_installs_the_crl(
     deployment: Deployment, capsys: Capture
 ) -> None:
     before = (deployment.server_dir / "crl.pem").read_bytes()
@@ -133,14 +135,18 @@ def test_one_certificate_by_serial_or_file_leaves_the_others(
     assert rows[names.format_serial(newer)]["status"] == "revoked"
 
 
-def test_the_broker_s_own_and_the_administrator_s(deployment: Deployment, capsys: Capture) -> None:
+def test_revoking_the_broker_or_the_administrator_gets_a_warning(
+    deployment: Deployment, capsys: Capture
+) -> None:
     server = str(deployment.server_dir / "server.crt")
     _, err = said(capsys, 0, "ca", "revoke", server, "admin")
     assert "`ciphermq ca server`" in err
     assert "administrator" in err
 
 
-def test_the_list_of_what_was_issued(deployment: Deployment, capsys: Capture) -> None:
+def test_ca_list_shows_each_certificate_with_its_status(
+    deployment: Deployment, capsys: Capture
+) -> None:
     assert run(["ca", "revoke", "bob", "--reason", "keyCompromise"]) == 0
     assert run(["ca", "revoke", "eadbeef", "--unknown"]) == 0
     status, rows = run_json(capsys, "ca", "list")
@@ -177,7 +183,7 @@ def test_an_identity_says_that_it_is_revoked(deployment: Deployment, capsys: Cap
     assert statuses(capsys)["alice"] == "ok"
 
 
-def test_only_a_crl_of_the_identity_s_own_ca_revokes_it(
+def test_only_a_crl_of_the_identitys_own_ca_revokes_it(
     deployment: Deployment, capsys: Capture, tmp_path: Path
 ) -> None:
     serial = Identity.load(deployment.identity("alice")).certificate.serial_number
@@ -194,7 +200,7 @@ def test_only_a_crl_of_the_identity_s_own_ca_revokes_it(
     assert statuses(capsys)["alice"] == "ok"
 
 
-def test_one_that_lives_elsewhere_is_judged_by_the_ca(
+def test_a_remote_identitys_status_comes_from_the_ca(
     deployment: Deployment, capsys: Capture
 ) -> None:
     shutil.rmtree(deployment.identity("alice"))

@@ -53,20 +53,26 @@ def plain(tmp_path: Path) -> Path:
 class TestForms:
     """One input in every output format."""
 
-    def test_raw_is_the_file_again(self, file: Path, capfdbinary: pytest.CaptureFixture[bytes]):
+    def test_raw_output_reproduces_the_sent_file(
+        self, file: Path, capfdbinary: pytest.CaptureFixture[bytes]
+    ):
         assert send("bob", file) == 0
         capfdbinary.readouterr()
         assert receive("--raw") == 0
         assert capfdbinary.readouterr().out == WILD
 
-    def test_text_is_a_line_a_message(self, tmp_path: Path, capsys: Capture) -> None:
+    def test_text_output_has_one_line_for_each_message(
+        self, tmp_path: Path, capsys: Capture
+    ) -> None:
         (tmp_path / "in").write_bytes("é\r\n\nlast".encode())
         assert send("bob", tmp_path / "in") == 0
         capsys.readouterr()
         assert receive() == 0
         assert capsys.readouterr().out == "é\n\nlast\n"
 
-    def test_json_has_all_that_is_known(self, file: Path, capsys: Capture) -> None:
+    def test_json_output_has_each_messages_payload_and_metadata(
+        self, file: Path, capsys: Capture
+    ) -> None:
         words = ["--header", "a=1=2", "-H", "b=", "--content-type", "text/x"]
         assert send("bob", file, *words) == 0
         capsys.readouterr()
@@ -88,7 +94,9 @@ class TestForms:
         }
         assert rows[3]["payload_base64"] == "//4AG1sySg1hCg=="
 
-    def test_a_file_of_json_lines(self, file: Path, tmp_path: Path, capsys: Capture) -> None:
+    def test_receive_writes_json_lines_to_a_private_file(
+        self, file: Path, tmp_path: Path, capsys: Capture
+    ) -> None:
         assert send("bob", file) == 0
         capsys.readouterr()
         assert receive("--to", tmp_path / "out", "--json") == 0
@@ -97,19 +105,21 @@ class TestForms:
         assert [row.get("payload") for row in rows[:3]] == ["one\n", "\n", "two\r\n"]
         assert stat.S_IMODE((tmp_path / "out").stat().st_mode) == 0o600
 
-    def test_the_whole_as_one_message(self, file: Path, capsys: Capture) -> None:
+    def test_whole_sends_a_file_as_one_message(self, file: Path, capsys: Capture) -> None:
         assert send("bob", file, "--whole") == 0
         capsys.readouterr()
         assert receive("--json") == 0
         assert len(capsys.readouterr().out.splitlines()) == 1
 
-    def test_an_empty_file_has_no_lines_and_one_whole(self, tmp_path: Path, capsys: Capture):
+    def test_an_empty_file_sends_no_message_unless_whole_is_given(
+        self, tmp_path: Path, capsys: Capture
+    ):
         (tmp_path / "in").touch()
         send_it = ["send", "bob", tmp_path / "in", "-i", "alice"]
         assert run_json(capsys, *send_it)[1]["confirmed"] == 0
         assert run_json(capsys, *send_it, "--whole")[1]["confirmed"] == 1
 
-    def test_a_terminal_can_not_be_steered(self) -> None:
+    def test_a_terminal_cannot_be_steered(self) -> None:
         from ciphermq.cli.messages.formats import Form, renderer
 
         class Batch:
@@ -143,13 +153,13 @@ class TestEnds:
         assert capsys.readouterr().out == "one\n\n"
         assert run_json(capsys, "queues", "list", "bob")[1][0]["messages_ready"] == 4
 
-    def test_a_count_that_is_not_reached(self, plain: Path, capsys: Capture) -> None:
+    def test_a_count_that_is_not_reached_exits_with_1(self, plain: Path, capsys: Capture) -> None:
         assert send("bob", plain) == 0
         capsys.readouterr()
         assert receive("--count", "7") == 1
         assert "6 of 7" in capsys.readouterr().err
 
-    def test_a_queue_of_somebody_else(self, capsys: Capture) -> None:
+    def test_receiving_from_another_clients_queue_is_refused(self, capsys: Capture) -> None:
         status, said = run_json(capsys, "receive", "bob", "--wait", "5", "-i", "alice")
         assert (status, said["error"]) == (3, "access-refused")
 
@@ -166,7 +176,7 @@ class TestEnds:
         assert " 6 " in warning
         assert "`ciphermq dead list work`" in warning
 
-    def test_a_broker_that_says_nothing(self, capsys: Capture) -> None:
+    def test_a_silent_broker_times_out(self, capsys: Capture) -> None:
         with socket.create_server(("127.0.0.1", 0)) as silent:
             url = f"cmq://127.0.0.1:{silent.getsockname()[1]}"
             status, said = run_json(
@@ -175,7 +185,7 @@ class TestEnds:
         assert (status, said["error"]) == (4, "tls-failed")
         assert "0.2 s" in said["message"]
 
-    def test_a_queue_that_is_not_there(self, capsys: Capture) -> None:
+    def test_a_missing_queue_is_reported_as_not_found(self, capsys: Capture) -> None:
         status, said = run_json(capsys, "receive", "nowhere", "--wait", "5", "-i", "admin")
         assert (status, said["error"]) == (3, "not-found")
 
@@ -187,7 +197,9 @@ class TestEnds:
 class TestExec:
     """`receive --exec`."""
 
-    def test_it_gets_payload_and_environment(self, tmp_path: Path, monkeypatch, capsys: Capture):
+    def test_exec_gets_the_payload_on_stdin_and_metadata_in_variables(
+        self, tmp_path: Path, monkeypatch, capsys: Capture
+    ):
         (tmp_path / "in").write_bytes(b"pay $(load)\n")
         monkeypatch.setenv("CIPHERMQ_PASSPHRASE", "hush")
         monkeypatch.setenv("CIPHERMQ_IDENTITY_PASSPHRASE", "hush")
@@ -207,7 +219,9 @@ class TestExec:
         assert "hush" not in variables.values()
         assert "1 message " in capsys.readouterr().out
 
-    def test_a_command_that_reads_nothing(self, tmp_path: Path, capsys: Capture) -> None:
+    def test_a_command_that_reads_nothing_still_acks_its_message(
+        self, tmp_path: Path, capsys: Capture
+    ) -> None:
         (tmp_path / "in").write_bytes(b"x" * 500_000)
         assert send("bob", tmp_path / "in") == 0
         status, said = run_json(capsys, "receive", "--exec", "true", "-n", "1", "-i", "bob")
@@ -245,7 +259,7 @@ class TestExec:
         assert (tmp_path / "out").read_text() == "one\n\n"
         assert run_json(capsys, "queues", "list", "bob")[1][0]["messages_ready"] == 4
 
-    def test_the_inbox_keeps_what_is_done_from_the_command(self, tmp_path: Path) -> None:
+    def test_exec_with_an_inbox_runs_once_for_each_message(self, tmp_path: Path) -> None:
         (tmp_path / "in").write_bytes(b"one\ntwo\n")
         assert send("bob", tmp_path / "in") == 0
         out = tmp_path / "out"
@@ -273,7 +287,9 @@ class TestExec:
     ],
 )
 @pytest.mark.usefixtures("broker")
-def test_invalid_options(file: Path, capsys: Capture, words: list[str], why: str) -> None:
+def test_invalid_options_are_a_usage_error(
+    file: Path, capsys: Capture, words: list[str], why: str
+) -> None:
     status, said = run_json(capsys, *(word.replace("{in}", str(file)) for word in words))
     assert (status, said["error"]) == (2, "usage")
     assert why in said["message"]
@@ -281,7 +297,7 @@ def test_invalid_options(file: Path, capsys: Capture, words: list[str], why: str
 
 @pytest.mark.parametrize("name", ["missing", "."])
 @pytest.mark.usefixtures("broker")
-def test_an_input_that_can_not_be_read(tmp_path: Path, capsys: Capture, name: str) -> None:
+def test_an_unreadable_input_is_named(tmp_path: Path, capsys: Capture, name: str) -> None:
     status, said = run_json(capsys, "send", "bob", tmp_path / name, "-i", "alice")
     assert (status, said["error"]) == (2, "usage")
     assert str(tmp_path / name) in said["message"]
@@ -294,7 +310,9 @@ def test_an_input_that_can_not_be_read(tmp_path: Path, capsys: Capture, name: st
     "words", [["send", "bob", "{in}", "-i", "alice"], ["receive", "-i", "bob"], ["queues"]]
 )
 @pytest.mark.usefixtures("deployment")
-def test_nobody_listens(file: Path, capsys: Capture, words: list[str]) -> None:
+def test_an_unreachable_broker_is_reported_as_connect_failed(
+    file: Path, capsys: Capture, words: list[str]
+) -> None:
     no_wait = [] if words == ["queues"] else ["--wait-for-broker", "0"]
     given = [word.replace("{in}", str(file)) for word in words]
     status, said = run_json(capsys, *given, *no_wait)
@@ -353,7 +371,7 @@ def test_a_broker_of_another_ca_is_not_waited_for(
 
 @pytest.mark.parametrize("more", [(), ("--outbox", "{outbox}")])
 @pytest.mark.usefixtures("broker")
-def test_a_queue_that_stays_full_is_the_reason(
+def test_a_send_that_times_out_on_a_full_queue_names_the_queue(
     plain: Path, tmp_path: Path, capsys: Capture, more: tuple[str, ...]
 ) -> None:
     assert run(["queues", "declare", "small", "--max-messages", "1", "-i", "bob"]) == 0
@@ -377,7 +395,7 @@ def test_a_queue_that_stays_full_is_the_reason(
 
 
 @pytest.mark.usefixtures("broker")
-def test_a_receiver_nobody_knows(file: Path, capsys: Capture) -> None:
+def test_sending_to_an_unknown_receiver_fails(file: Path, capsys: Capture) -> None:
     status, said = run_json(capsys, "send", "carol", file, "-i", "alice")
     assert (status, said["error"]) == (5, "unknown-receiver")
 
@@ -418,7 +436,7 @@ def written_to(fifo: Path, write: Callable[[int], None]) -> threading.Thread:
     return thread
 
 
-def test_a_pipe_s_line_goes_when_it_is_written(broker: Broker, fifo: Path, capsys: Capture) -> None:
+def test_a_pipes_line_goes_when_it_is_written(broker: Broker, fifo: Path, capsys: Capture) -> None:
     arrived = threading.Event()
 
     def write(descriptor: int) -> None:
@@ -436,7 +454,7 @@ def test_a_pipe_s_line_goes_when_it_is_written(broker: Broker, fifo: Path, capsy
 
 
 @pytest.mark.usefixtures("broker")
-def test_a_pipe_s_lines_go_in_bulk(fifo: Path, capsys: Capture) -> None:
+def test_a_pipes_lines_go_in_bulk(fifo: Path, capsys: Capture) -> None:
     """Counted and not timed: to send each line by itself takes 30 calls for a line."""
     count, calls = 20_000, 0
 
@@ -544,7 +562,9 @@ class TestExactlyOnce:
         rows = [json.loads(line) for line in capsys.readouterr().out.splitlines()]
         assert [row["headers"]["from"] for row in rows] == ["in"] * 6 + ["other"]
 
-    def test_a_pipe_through_an_outbox(self, fifo: Path, tmp_path: Path, capsys: Capture) -> None:
+    def test_an_outbox_sends_only_the_new_lines_of_a_repeated_pipe(
+        self, fifo: Path, tmp_path: Path, capsys: Capture
+    ) -> None:
         words = ["send", "bob", fifo, "--outbox", tmp_path / "outbox", "-i", "alice"]
         for content, confirmed in ((b"a\nb\n", 2), (b"a\nb\nc\n", 1)):
             writer = written_to(fifo, lambda fd, data=content: os.write(fd, data) and None)
@@ -552,7 +572,7 @@ class TestExactlyOnce:
             writer.join()
             assert (status, said["confirmed"]) == (0, confirmed)
 
-    def test_what_can_not_be_sent_stays_in_the_outbox(
+    def test_what_cannot_be_sent_stays_in_the_outbox(
         self, file: Path, tmp_path: Path, capsys: Capture
     ) -> None:
         words = ["send", "carol", file, "--outbox", tmp_path / "outbox", "-i", "alice"]
@@ -582,7 +602,7 @@ class TestExactlyOnce:
                 assert receive("--to", tmp_path / "out", *words) == 6
                 assert "`ciphermq receive`" in capsys.readouterr().err
 
-    def test_two_files_of_one_inbox(self, file: Path, tmp_path: Path) -> None:
+    def test_one_inbox_can_write_to_two_files(self, file: Path, tmp_path: Path) -> None:
         inbox = ["--inbox", tmp_path / "inbox", "--raw", "--to"]
         assert send("bob", file) == receive(*inbox, tmp_path / "a") == 0
         assert send("bob", file) == receive(*inbox, tmp_path / "b") == 0

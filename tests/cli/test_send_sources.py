@@ -23,7 +23,9 @@ __all__ = ["broker", "deployment"]
 
 
 @pytest.mark.parametrize("how", [(), ("--whole",)])
-def test_a_file_that_states_no_size(broker: Broker, tmp_path: Path, how: tuple[str, ...]) -> None:
+def test_a_file_that_states_no_size_is_sent_whole(
+    broker: Broker, tmp_path: Path, how: tuple[str, ...]
+) -> None:
     assert send("bob", "/proc/version", *how) == 0
     assert receive("-n", "1", "--raw", "--to", tmp_path / "out") == 0
     assert (tmp_path / "out").read_bytes() == Path("/proc/version").read_bytes()

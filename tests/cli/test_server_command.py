@@ -72,7 +72,7 @@ def set_value(deployment: Deployment, key: str, value: str) -> None:
 # --- ready and drained ----------------------------------------------------------------------------
 
 
-def test_it_says_when_it_is_ready_and_ends_on_sigterm(
+def test_the_server_says_when_it_is_ready_and_ends_on_sigterm(
     deployment: Deployment, servers: Servers
 ) -> None:
     server = servers.start(None, CIPHERMQ_HOME=str(deployment.home))
@@ -86,7 +86,9 @@ def test_it_says_when_it_is_ready_and_ends_on_sigterm(
     assert (deployment.server_dir / "data" / "journal").is_dir()
 
 
-def test_ready_as_json_on_any_port_and_ctrl_c(deployment: Deployment, servers: Servers) -> None:
+def test_the_server_reports_its_port_as_json_and_ends_on_ctrl_c(
+    deployment: Deployment, servers: Servers
+) -> None:
     address = {"CIPHERMQ_SERVER__ADDRESS": "127.0.0.1:0", "CIPHERMQ_LOGGING__CONSOLE": "false"}
     server = servers.start(deployment.config, "--json", **address)
     ready = json.loads(server.wait_for(r'\{.*"ready".*\}')[0])
@@ -97,7 +99,7 @@ def test_ready_as_json_on_any_port_and_ctrl_c(deployment: Deployment, servers: S
     assert server.wait() == 0
 
 
-def test_it_ends_in_order_when_its_terminal_is_closed(
+def test_the_server_exits_cleanly_when_its_terminal_is_closed(
     deployment: Deployment, tmp_path: Path
 ) -> None:
     with Terminal("server", "--config", deployment.config, cwd=tmp_path) as terminal:
@@ -109,7 +111,7 @@ def test_it_ends_in_order_when_its_terminal_is_closed(
 
 
 @pytest.mark.needs("zmq")
-def test_it_says_where_it_listens_over_zeromq(deployment: Deployment, servers: Servers) -> None:
+def test_the_server_reports_its_zeromq_address(deployment: Deployment, servers: Servers) -> None:
     zmq = {"CIPHERMQ_SERVER__ZMQ_ADDRESS": "127.0.0.1:0", "CIPHERMQ_LOGGING__CONSOLE": "false"}
     server = servers.start(deployment.config, **zmq)
     server.wait_for(r"ciphermq ready on 127\.0\.0\.1:\d+ and zmq\+tls://127\.0\.0\.1:[1-9]\d*\n")
@@ -120,7 +122,7 @@ def test_it_says_where_it_listens_over_zeromq(deployment: Deployment, servers: S
     assert server.stop() == 0
 
 
-def test_it_waits_for_unacked_messages_unless_signalled_twice(
+def test_the_server_waits_for_unacked_messages_unless_signalled_twice(
     deployment: Deployment, servers: Servers, tmp_path: Path
 ) -> None:
     server = servers.start(deployment.config, CIPHERMQ_SERVER__DRAIN_SECONDS="60")
@@ -157,14 +159,16 @@ def test_simultaneous_signals_are_one_request(deployment: Deployment, servers: S
 # --- reasons not to start -------------------------------------------------------------------------
 
 
-def test_a_directory_that_can_not_be_made(deployment: Deployment, capsys: Capture) -> None:
+def test_an_unusable_data_directory_stops_the_start(
+    deployment: Deployment, capsys: Capture
+) -> None:
     # Not even root makes one there, as in a container whose configuration is mounted.
     status, said = refused_start(capsys, deployment.config, CIPHERMQ_STORAGE__DIRECTORY="/sys/data")
     assert status == 2
     assert "storage.directory = /sys/data" in said
 
 
-def test_port_taken(deployment: Deployment, servers: Servers) -> None:
+def test_a_port_in_use_stops_the_start(deployment: Deployment, servers: Servers) -> None:
     with socket.create_server(("127.0.0.1", 0)) as taken:
         where = f"127.0.0.1:{taken.getsockname()[1]}"
         server = servers.start(deployment.config, CIPHERMQ_SERVER__ADDRESS=where)
@@ -175,14 +179,18 @@ def test_port_taken(deployment: Deployment, servers: Servers) -> None:
     assert where in said
 
 
-def test_two_brokers_on_one_directory(deployment: Deployment, capsys: Capture) -> None:
+def test_a_second_broker_on_one_directory_is_refused(
+    deployment: Deployment, capsys: Capture
+) -> None:
     with background_broker(deployment):
         status, said = refused_start(capsys, deployment.config)
     assert status == 6
     assert str(deployment.server_dir / "data" / "journal") in said
 
 
-def test_a_damaged_journal(deployment: Deployment, capsys: Capture) -> None:
+def test_a_damaged_journal_stops_the_start_and_names_the_repair(
+    deployment: Deployment, capsys: Capture
+) -> None:
     journal = deployment.server_dir / "data" / "journal"
     writer = Writer(journal)
     writer.write(40)
@@ -207,7 +215,7 @@ def test_a_damaged_journal(deployment: Deployment, capsys: Capture) -> None:
         ("at_rest_key_path", '"missing.key"', "storage.at_rest_key_path"),
     ],
 )
-def test_a_bad_configuration(
+def test_a_bad_configuration_stops_the_start_with_its_cause(
     deployment: Deployment, capsys: Capture, key: str, value: str, why: str
 ) -> None:
     set_value(deployment, key, value)
@@ -217,13 +225,15 @@ def test_a_bad_configuration(
     assert why.format(line=next(at for at, text in lines if text == f"{key} = {value}")) in said
 
 
-def test_no_configuration(tmp_path: Path, capsys: Capture) -> None:
+def test_a_missing_configuration_points_to_init(tmp_path: Path, capsys: Capture) -> None:
     status, said = refused_start(capsys, tmp_path / "config.toml")
     assert status == 2
     assert "ciphermq init" in said
 
 
-def test_the_ca_s_key_in_the_server_s_directory(deployment: Deployment, capsys: Capture) -> None:
+def test_the_cas_key_in_the_servers_directory_stops_the_start(
+    deployment: Deployment, capsys: Capture
+) -> None:
     shutil.copytree(deployment.ca_dir, deployment.server_dir / "backup" / "ca")
     status, said = refused_start(capsys, deployment.config)
     assert status == 2
@@ -234,7 +244,7 @@ def test_the_ca_s_key_in_the_server_s_directory(deployment: Deployment, capsys: 
     ("made", "status", "why"),
     [(10, 5, "clock"), (-400, 5, "expired")],
 )
-def test_a_wrong_clock_or_expired_certificates(
+def test_a_wrong_clock_or_expired_certificates_stop_the_start(
     tmp_path: Path, capsys: Capture, made: int, status: int, why: str
 ) -> None:
     """The deployment was made so many days from now, by this machine's clock."""
@@ -251,7 +261,9 @@ def test_a_deployment_left_alone_starts_until_its_certificates_expire(
     servers.start(deployment.config).wait_for("ready")
 
 
-def test_a_catalog_of_another_at_rest_key(deployment: Deployment, capsys: Capture) -> None:
+def test_a_catalog_of_another_at_rest_key_stops_the_start(
+    deployment: Deployment, capsys: Capture
+) -> None:
     with background_broker(deployment):
         pass
     (deployment.server_dir / "at-rest.key").write_text("00" * 32)

@@ -23,7 +23,7 @@ def tmp_path() -> Iterator[Path]:
         yield Path(name)
 
 
-def test_a_broker(tmp_path: Path, capsys: Capture) -> None:
+def test_install_writes_a_brokers_unit(tmp_path: Path, capsys: Capture) -> None:
     deployment = make_deployment(tmp_path / "d", ["alice"])
     config = deployment.home / "server" / "config.toml"
     words = ["service", "install", "--config", str(config), "--user", USER]
@@ -84,6 +84,8 @@ def test_paths_are_not_read_as_anything_else(tmp_path: Path, capsys: Capture) ->
         (["--config", "/no/such.toml"], "/no/such.toml"),
     ],
 )
-def test_what_is_refused(capsys: Capture, words: list[str], said: str) -> None:
+def test_install_refuses_wrong_arguments_with_the_reason(
+    capsys: Capture, words: list[str], said: str
+) -> None:
     assert run(["service", "install", *words]) == 2
     assert said in capsys.readouterr().err

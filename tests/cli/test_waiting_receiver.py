@@ -70,7 +70,7 @@ def running(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Running
     running.broker.kill()
 
 
-def test_it_waits_for_a_broker_that_was_stopped(running: Running) -> None:
+def test_a_receiver_waits_for_a_broker_that_was_stopped(running: Running) -> None:
     running.send("first")
     running.broker.stop()
     running.bob.wait_for(WAITING)
@@ -81,7 +81,7 @@ def test_it_waits_for_a_broker_that_was_stopped(running: Running) -> None:
     assert running.bob.stop() == 0
 
 
-def test_it_waits_for_a_new_key_after_a_revocation(running: Running) -> None:
+def test_a_receiver_waits_for_a_new_key_after_a_revocation(running: Running) -> None:
     running.send("first")
     assert run(["ca", "revoke", "bob"]) == 0
     found = running.bob.wait_for(r"ciphermq: .*revoked.*\n")
