@@ -111,7 +111,7 @@ def test_every_printed_rule_has_a_test_here():
     assert set(PRINTED) == {"access.md", "celery.md", "outbox.md", "patterns.md"}
 
 
-def test_the_rule_for_subscribers(pair, caplog):
+def test_the_rule_for_subscribers_lets_a_service_bind_and_consume(pair, caplog):
     both = pair()
     with both.connect("shop") as shop:
         shop.declare_exchange("orders", "topic")
@@ -124,7 +124,7 @@ def test_the_rule_for_subscribers(pair, caplog):
     both.deliver(exchange="orders", routing_key="eu.de", receipts=False)
 
 
-def test_the_rule_for_a_shared_prefix(pair, caplog):
+def test_the_rule_for_a_shared_prefix_opens_its_queues(pair, caplog):
     both = pair(sender="web", receiver="worker")
     with both.connect("web") as web:
         web.declare_queue("shop.celery")
@@ -137,7 +137,7 @@ def test_the_rule_for_a_shared_prefix(pair, caplog):
     both.check_work(queue="shop.celery")
 
 
-def test_the_rules_that_restrict_clients(pair, caplog):
+def test_the_rules_that_restrict_clients_allow_only_the_named_objects(pair, caplog):
     both = pair(receiver="carol")
     with both.connect("admin") as admin:
         admin.declare_queue("orders")
@@ -152,7 +152,7 @@ def test_the_rules_that_restrict_clients(pair, caplog):
 
 
 @pytest.mark.parametrize("source", ["guide", "broker's log"])
-def test_the_rule_for_receipts(pair, caplog, source):
+def test_the_rule_for_receipts_lets_them_through(pair, caplog, source):
     both = pair(CLOSED)
     both.start()
     both.deliver()
@@ -169,7 +169,7 @@ def test_the_rule_for_receipts(pair, caplog, source):
     both.check_work()
 
 
-def test_the_suggested_rule_for_replies(pair):
+def test_the_suggested_rule_for_replies_holds_for_every_reply_queue(pair):
     both = pair(CLOSED + PRINTED["outbox.md"])
     both.start()
 
@@ -185,7 +185,7 @@ def test_the_suggested_rule_for_replies(pair):
     both.check_work()
 
 
-def test_the_references_rule_for_dead_letters(pair):
+def test_the_references_rule_for_dead_letters_lets_them_through(pair):
     both = pair('foreign_dead_letters = "refuse"\n')
     both.start()
     with both.connect("shop") as shop:

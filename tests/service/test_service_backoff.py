@@ -40,7 +40,7 @@ HOUR = 3600
     ],
     ids=lambda value: f"{value}"[:12],
 )
-def test_the_result_is_capped_at_a_day(result, seconds, caplog):
+def test_a_pause_is_capped_at_a_day(result, seconds, caplog):
     assert HandlerBackoff(lambda _: result, "bill").pause_after(3) == seconds
     assert not caplog.records
 

@@ -22,7 +22,7 @@ def test_the_guides_test_passes_in_an_empty_project(tmp_path):
     assert "1 passed" in done.stdout, done.stdout + done.stderr
 
 
-def test_the_guide(tmp_path, broker, monkeypatch):
+def test_the_guides_transactions_send_their_messages(tmp_path, broker, monkeypatch):
     monkeypatch.setitem(sys.modules, "guide", guide := ModuleType("guide"))
     senders = programs(PAGE, heading="Send from any transaction", subsections=True)
     exec("".join([BILLING, *senders]), vars(guide))
@@ -37,7 +37,7 @@ def test_the_guide(tmp_path, broker, monkeypatch):
     until(lambda: admin.queue_info("shop")["messages_delayed"] == 1)
 
 
-def test_the_guide_to_batches(file, broker, shop):
+def test_the_guides_batch_handler_bills_every_order(file, broker, shop):
     (code,) = programs("services/transactions", heading="Work off a backlog faster")
     exec(code, names := {})
     broker.run(names["service"], database=file)

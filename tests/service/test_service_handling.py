@@ -138,7 +138,7 @@ def test_what_is_not_expected_is_refused_without_its_content(file, broker, caplo
     assert "top secret" not in repr([vars(each) for each in caplog.records])
 
 
-def test_named_queue_group_and_exchange(file, broker, shop):
+def test_a_service_receives_from_a_named_queue_a_group_and_an_exchange(file, broker, shop):
     with broker.connect_sync("shop") as client:
         client.groups.create("shop/orders", ["billing"])
     with broker.connect_sync("billing") as client:
@@ -173,7 +173,7 @@ def test_a_lost_message_is_reported_as_a_gap(file, broker):
     until(lambda: count_of(service, 'missing_messages_total{queue="billing"}') == 1)
 
 
-def test_it_warns_of_a_silent_peer_and_of_another_consumer(file, broker, caplog):
+def test_a_service_warns_of_a_silent_peer_and_of_another_consumer(file, broker, caplog):
     service = billing_service(receipts=Receipts(resend_after=0.1, max_attempts=None))
     service.handler(senders="shop")(bill)
     broker.identity("audit")

@@ -102,7 +102,7 @@ def test_retiring_waits_for_receipts_and_leaves_no_queue(file, broker, shop, mon
 
 
 @pytest.mark.parametrize("words", ["", "work --owner billing"])
-def test_a_queue_or_an_owner_is_named(words, capsys):
+def test_queues_delete_needs_either_a_queue_or_an_owner(words, capsys):
     assert run(["queues", "delete", *words.split()]) == 2
     assert "--owner" in capsys.readouterr().err
 

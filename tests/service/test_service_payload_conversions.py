@@ -144,13 +144,13 @@ def test_a_dict_that_stands_first_takes_what_a_class_would_drop():
 
 
 @pytest.mark.parametrize("annotation", [list[UUID | str], Box[str | Colour], dict[str, str | date]])
-def test_text_beside_its_like_is_refused_where_send_cant_check_it(annotation):
+def test_a_union_of_str_and_a_text_encoded_type_is_refused_where_send_cannot_check_it(annotation):
     with pytest.raises(UsageError, match="from str in JSON"):
         decoder_for(annotation)
 
 
 @pytest.mark.parametrize("value", [Decimal(1), "1"])
-def test_the_content_type_tells_text_from_its_like(value):
+def test_the_content_type_tells_str_from_decimal(value):
     data, content_type = encode(value)
     data = data.encode() if isinstance(data, str) else data
     assert content(read(str | Decimal, data, content_type)) == content(value)

@@ -249,12 +249,12 @@ ARRIVING = {
 
 
 @pytest.mark.parametrize(("annotation", "value"), ARRIVING.values(), ids=ARRIVING)
-def test_it_arrives_equal(annotation, value):
+def test_a_payload_arrives_equal_to_the_sent_value(annotation, value):
     assert content(read(annotation, *encode(value))) == content(value)
 
 
 @pytest.mark.parametrize("make", [holder, model])
-def test_any_arrives_as_json_has_it(make):
+def test_a_value_annotated_as_any_arrives_in_its_json_form(make):
     cls = make(dict[str, Any] | None)
     value = cls(it={"id": UUID(int=0), "pair": (1, 2), "price": Price(5)})
     expected = {"id": str(UUID(int=0)), "pair": [1, 2], "price": {"cents": 500}}
@@ -449,7 +449,7 @@ FOREIGN = {
 
 @pytest.mark.parametrize(("annotation", "text", "value"), FOREIGN.values(), ids=FOREIGN)
 @pytest.mark.parametrize("library", ["dataclass", "mixed", "struct", "model"])
-def test_json_as_other_languages_write_it(library, annotation, text, value):
+def test_json_is_read_as_other_languages_write_it(library, annotation, text, value):
     fields = {"it": annotation, "kind": Literal["é"]}
     if library == "model":
         cls = pydantic.create_model("It", **{name: (it, ...) for name, it in fields.items()})

@@ -113,7 +113,7 @@ def test_replicas_share_the_work_and_the_relay(database, broker):
     assert invoices(replicas[1]) == list(range(20))
 
 
-async def test_it_waits_for_its_database_at_no_cost_in_attempts(
+async def test_a_service_waits_for_its_database_without_using_attempts(
     database, broker, shop, caplog, monkeypatch
 ):
     monkeypatch.setattr(postgres, "PostgresInbox", partial(PostgresInbox, timeout=2))

@@ -55,7 +55,7 @@ def running(
 
 
 @pytest.mark.extended
-def test_it_waits_for_the_broker_serves_probes_and_ends_on_sigterm(
+def test_a_service_waits_for_the_broker_serves_probes_and_ends_on_sigterm(
     tmp_path, broker, shop, free_port
 ):
     def get(path: str) -> httpx.Response:

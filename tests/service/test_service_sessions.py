@@ -41,7 +41,9 @@ def stored(database):
     return sorted(row[0] for row in database.rows("SELECT id FROM invoices"))
 
 
-def test_the_guide(database, engine, broker, tmp_path, monkeypatch):
+def test_the_guides_sqlalchemy_service_stores_and_answers_each_order(
+    database, engine, broker, tmp_path, monkeypatch
+):
     monkeypatch.setenv("DATABASE_URL", engine.url.render_as_string(hide_password=False))
     (tmp_path / "billing.py").write_text(
         *programs("services/fastapi", heading="Use your SQLAlchemy code")

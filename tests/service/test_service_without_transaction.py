@@ -98,7 +98,7 @@ def everyday(name):
 
 @pytest.mark.parametrize("runner", ["real", "inline"])
 @pytest.mark.parametrize("name", [everyday(each) for each in STACKS])
-async def test_its_transactions_commit_at_once_and_stay_after_a_failure(
+async def test_a_handlers_own_transactions_commit_at_once_and_stay_after_a_failure(
     name, runner, request, file
 ):
     stack, visible = Stack(name), []
