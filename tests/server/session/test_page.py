@@ -14,7 +14,7 @@ from ciphermq._common.http.logins import HTTP_LOGIN_LIFETIME
 from ciphermq._common.http.site import HTTP_HISTORY_STEP
 from ciphermq.errors import AccessRefused
 from ciphermq.protocol import bitmap
-from ciphermq.protocol.cmq2.frames import Consume, Declare, Nack, Page, Pause, PublishFrame
+from ciphermq.protocol.cmq2.frames import Consume, Declare, Delete, Nack, Page, Pause, PublishFrame
 from ciphermq.protocol.topology import Binding, ExchangeSpec, ExchangeType, QueueSpec
 from ciphermq.server.engine.interface import Disk
 from ciphermq.server.page import queue_history
@@ -111,6 +111,38 @@ async def test_receipt_queues_share_one_line(rig: Rig) -> None:
     assert [row["queue"] for row in rows(unfolded, "Queues")] == names
 
 
+async def test_the_list_of_queues_adds_up_to_the_overview(rig: Rig) -> None:
+    alice, bob = await rig.client("alice"), await rig.registered("bob")
+    receipts = f"alice/receipts-{'0' * 24}"
+    for name in ("idle", receipts):
+        await alice.ask(Declare, queue={"name": name})
+    await alice.ask(Consume, queue=receipts, credit=1)
+    for name in ("bob", "bob", "idle", receipts, receipts):
+        assert await alice.send(batch(to=name, count=3)) == ""
+    await bob.ask(Consume, queue="bob", credit=10)
+    await bob.until(lambda: len(bob.deliveries) == 2)
+    await bob.ask(Nack, tag=bob.deliveries[0].tag, requeue=False)
+    await bob.ask(Consume, queue="dead.bob", credit=10)
+    await bob.until(lambda: len(bob.deliveries) == 3)
+
+    listed = rows(await view(rig, "queues"), "Queues")
+    assert {row["queue"]: row["dead letters"] for row in listed} == {"bob": 3, "idle": 0}
+    assert rows(await view(rig, "dead"), "Dead letters")[0]["messages"] == 3
+    shown = (await view(rig, "overview"))["figures"]
+    totals = {each["label"].removeprefix("messages "): each["value"] for each in shown}
+    assert totals["queues"] == len(listed)
+    for column in ("ready", "unacked", "delayed", "dead letters", "consumers"):
+        assert totals[column] == sum(row[column] for row in listed), column
+
+    owner = await rig.client("alice")
+    await owner.ask(Consume, queue="idle", credit=10)
+    await owner.until(lambda: owner.deliveries)
+    await owner.ask(Nack, tag=owner.deliveries[0].tag, requeue=False)
+    await alice.ask(Delete, queue="idle")
+    later = await view(rig, "queues", rows="10")  # another query, because views are cached briefly
+    assert later["tables"][0]["note"].endswith("internal queues: 3.")
+
+
 async def test_the_pages_of_a_queue_have_all_its_batches(rig: Rig) -> None:
     alice = await rig.client("alice")
     await rig.registered("bob")
@@ -145,7 +177,7 @@ async def test_an_old_unacked_message_is_reported(rig: Rig) -> None:
     (row,) = rows(await view(rig, "queues"), "Queues")
     assert row["oldest"] == got.published_ms
     assert "not acked" in row["held up by"]
-    await bob.ask(Nack, tag=got.tag, tried=False, delay_ms=600_000)
+    await bob.ask(Nack, tag=got.tag, tried=False, delay_ms=int(limits.NACK_BACKOFF_MAX * 1000))
     warnings = (await view(rig, "overview"))["warnings"]
     assert any("bob" in each and "another delivery attempt" in each for each in warnings)
     shown = (await view(rig, "queue", name="bob"))["figures"]

@@ -15,8 +15,8 @@ from ciphermq.server.cluster_parts import ClusterMonitor
 from ciphermq.server.context import ServerContext
 from ciphermq.server.engine.interface import Disk
 from ciphermq.server.page import clients, exchanges
-from ciphermq.server.page.queues import QueueViews
-from ciphermq.server.page.scanning import find_queues
+from ciphermq.server.page.queues import QueueViews, dead_letters_in, has_row
+from ciphermq.server.page.scanning import find_queues, matching
 from ciphermq.server.tls_reload import TlsReloader
 from ciphermq.server.warnings import store_warnings
 from ciphermq.transport.acceptor import ConnectionAcceptor
@@ -93,18 +93,18 @@ class BrokerPage:
     async def _overview(self, _: Mapping[str, str]) -> PageView:
         engine = self._context.engine
         queues = await find_queues(engine, dead=False)
-        dead = sum(
-            info.messages_ready + info.messages_unacked
-            for info in await find_queues(engine, dead=True)
-        )
+        dead = sum(map(dead_letters_in, await find_queues(engine, dead=True)))
+        # The engine's own totals include dead-letter and receipt queues. Add up the rows of the
+        # list of queues instead, so that both views agree.
+        listed = await matching(queues, has_row)
         stats, disk = engine.stats(), await self._disk()
         figures = [
-            Figure("messages ready", sum(info.messages_ready for info in queues)),
-            Figure("messages unacked", stats["messages_unacked"]),
-            Figure("messages delayed", stats.get("messages_delayed", 0)),
+            Figure("messages ready", sum(info.messages_ready for info in listed)),
+            Figure("messages unacked", sum(info.messages_unacked for info in listed)),
+            Figure("messages delayed", sum(info.messages_delayed for info in listed)),
             Figure("dead letters", dead, warn=dead > 0),
-            Figure("queues", stats["queues"]),
-            Figure("consumers", stats["consumers"]),
+            Figure("queues", len(listed)),
+            Figure("consumers", sum(info.consumers for info in listed)),
             Figure("connections", self._acceptor.connections),
             Figure("journal", stats.get("journal_size", 0), "bytes"),
         ]

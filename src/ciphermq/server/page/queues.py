@@ -93,6 +93,7 @@ class QueueViews:
             _NAME,
             TableField("kind", lambda info: _kind(info.spec)),
             *(TableField(title, attrgetter(member), "count") for title, member in _LENGTHS.items()),
+            TableField("dead letters", self._dead_letters_of, "count"),
             TableField("size", attrgetter("bytes"), "bytes"),
             TableField("oldest", self._oldest_ms, "since"),
             TableField("received", lambda info: rate(info.spec.name, "received"), "per_second"),
@@ -107,12 +108,26 @@ class QueueViews:
         # rows, unless the user's filter seems to ask for them.
         if "/" not in part and "receipts" not in part:
             note = _receipts_line(await matching(found, _is_folded))
-            found = await matching(found, lambda info: not _is_folded(info))
+            found = await matching(found, has_row)
+        if not part and (others := await self._dead_letters_without_row(found)):
+            note = f"{note} Dead letters of deleted or internal queues: {others:,}.".lstrip()
         empty = "There are no such queues."
         table = await paged_table(
             "Queues", fields, found, query, name="queues", sort="-ready", empty=empty
         )
         return PageView("Queues", tables=[replace(table, note=note)], filter=True)
+
+    def _dead_letters_of(self, info: QueueInfo) -> int:
+        dead = self._engine.queue(DEAD_PREFIX + info.spec.name)
+        return 0 if dead is None else dead_letters_in(dead)
+
+    async def _dead_letters_without_row(self, rows: list[QueueInfo]) -> int:
+        names = {info.spec.name for info in rows}
+        return sum(
+            dead_letters_in(dead)
+            for dead in await find_queues(self._engine, dead=True)
+            if dead.spec.name.removeprefix(DEAD_PREFIX) not in names
+        )
 
     def _oldest_ms(self, info: QueueInfo) -> int | None:
         return self._engine.oldest_message_ms(info.spec.name) or None
@@ -224,12 +239,12 @@ class QueueViews:
         """Show the dead-letter queues that are not empty."""
         fields: list[TableField[QueueInfo]] = [
             _NAME,
-            TableField("messages", attrgetter("messages_ready"), "count"),
+            TableField("messages", dead_letters_in, "count"),
             _OLDEST,
             TableField("reasons of the oldest", self._reasons, sortable=False),
         ]
         queues = await find_queues(self._engine, query.get("filter", ""), dead=True)
-        found = [info for info in queues if info.messages_ready + info.messages_unacked]
+        found = [info for info in queues if dead_letters_in(info)]
         empty = "There are none."
         letters = await paged_table(
             "Dead letters", fields, found, query, name="dead", sort="-messages", empty=empty
@@ -281,6 +296,16 @@ class QueueViews:
 
 def _in_words(count: int) -> str:
     return f"{count:,} message{'' if count == 1 else 's'}"
+
+
+def dead_letters_in(queue: QueueInfo) -> int:
+    """Count the messages of a dead-letter queue, including those that a client is reading."""
+    return queue.messages_ready + queue.messages_unacked
+
+
+def has_row(info: QueueInfo) -> bool:
+    """Return whether the unfiltered list of queues has a row for this queue."""
+    return not _is_folded(info)
 
 
 def _is_folded(info: QueueInfo) -> bool:
