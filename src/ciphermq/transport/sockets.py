@@ -73,4 +73,6 @@ async def _connect_socket(sock: socket.socket, name: Any) -> None:
 
 def duplicate(descriptor: int) -> socket.socket:
     """Return a socket object for a duplicate of `descriptor`. The original stays open."""
-    return socket.socket(fileno=os.dup(descriptor))
+    sock = socket.socket(fileno=os.dup(descriptor))
+    keep_from_children(sock)
+    return sock
