@@ -1,4 +1,4 @@
-"""Handles CONSUME, FETCH, CREDIT, ACK, NACK and WAITING, and sends DELIVER.
+"""Handles CONSUME, FETCH, CREDIT, ACK, NACK and MARK_WAITING, and sends DELIVER.
 
 The engine treats a connection as one owner, however many consumers it has. When the connection
 ends, its unacked messages return to their queues.
@@ -37,10 +37,10 @@ from ciphermq.protocol.cmq2.frames import (
     Credit,
     DeliverFrame,
     Fetch,
+    MarkWaiting,
     Nack,
     Ok,
     ReadPiece,
-    Waiting,
 )
 from ciphermq.server.access.policy import Action, Resource, ResourceKind
 from ciphermq.server.client_session import ListedConsumer
@@ -421,8 +421,8 @@ class ConsumerHandler:
             tried=frame.tried,
         )
 
-    def note_waiting(self, frame: Waiting) -> None:
-        """Handle a WAITING; do nothing unless this connection holds that stored batch."""
+    def note_waiting(self, frame: MarkWaiting) -> None:
+        """Handle a MARK_WAITING; do nothing unless this connection holds that stored batch."""
         if frame.tag < FIRST_TAG and frame.tag in self._held:
             self._context.engine.note_waiting(self, frame.tag, _bits(frame.bitmap))
 

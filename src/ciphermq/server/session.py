@@ -102,7 +102,7 @@ class Session:
             FrameType.ACK: self.consuming.ack,
             FrameType.CREDIT: self.consuming.credit,
             FrameType.NACK: self._on_nack,
-            FrameType.WAITING: self.consuming.note_waiting,
+            FrameType.MARK_WAITING: self.consuming.note_waiting,
             FrameType.HELLO: self._on_hello,
             FrameType.CLOSE: self._on_close,
         }

@@ -40,7 +40,7 @@ REQUESTS: list[frames.Frame] = [
     frames.Consume(1, "orders", "worker", 10, "instance", shares=True),
     frames.Cancel(1, 1, release=True),
     frames.Credit(1, 10),
-    frames.Waiting(1, b"\x01"),
+    frames.MarkWaiting(1, b"\x01"),
     frames.Fetch(1, "orders", 2),
     frames.ReadPiece(1, 1, 1),
     frames.Purge(1, "orders"),

@@ -28,7 +28,7 @@ ONLY_CLIENTS = {
     "DEAD_READ",
     "DEAD_REDRIVE",
     "DEAD_DROP",
-    "WAITING",
+    "MARK_WAITING",
     *("CRL_PUT", "RENEWAL_ASK", "RENEWAL_LIST", "RENEWAL_PUT"),
     "UPDATE",
 }

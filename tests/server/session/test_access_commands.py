@@ -28,7 +28,7 @@ CONNECTION_ONLY = {
     FrameType.ACK,
     FrameType.NACK,
     FrameType.CREDIT,
-    FrameType.WAITING,
+    FrameType.MARK_WAITING,
     FrameType.CANCEL,
 }
 """Frames that concern only their own connection."""

@@ -379,9 +379,9 @@ class BrokerConnection:
         self._nack(tag=tag, bitmap=bitmap, delay_ms=delay_ms, tried=tried)
 
     def note_waiting(self, tag: int, bitmap: bytes) -> None:
-        """Report messages that only wait here, if the broker supports `frames.Waiting`."""
+        """Report messages that only wait here, if the broker supports `frames.MarkWaiting`."""
         if self.alive and self.transport is not None and self.hello.takes_waiting:
-            self.transport.send(frames.Waiting(tag=tag, bitmap=bitmap))
+            self.transport.send(frames.MarkWaiting(tag=tag, bitmap=bitmap))
 
     def _nack(self, **members: Any) -> None:
         if not self.alive:

@@ -80,7 +80,7 @@ class FrameType(IntEnum):
     DEAD_READ = 43
     DEAD_REDRIVE = 44
     DEAD_DROP = 45
-    WAITING = 46
+    MARK_WAITING = 46
 
 
 class ConfirmKind(IntEnum):
@@ -213,7 +213,7 @@ class Hello(Packed, frozen=True):
     its cluster refuses the client, which then tries another server.
     """
     takes_waiting: bool = False
-    """Server only: whether the server supports WAITING."""
+    """Server only: whether the server supports MARK_WAITING."""
 
 
 class Ok(Packed, frozen=True):
@@ -424,14 +424,14 @@ class Credit(Packed, frozen=True):
     messages: int
 
 
-class Waiting(Packed, frozen=True):
+class MarkWaiting(Packed, frozen=True):
     """Report that the client has read these unacked messages, and keeps them for later.
 
     The server then doesn't blame the messages if the client crashes. There is no answer. Send this
     frame only if the server's HELLO has `takes_waiting`.
     """
 
-    TYPE: ClassVar = FrameType.WAITING
+    TYPE: ClassVar = FrameType.MARK_WAITING
     tag: int
     bitmap: bytes = b""
 
@@ -845,7 +845,7 @@ Frame = (
     | Return
     | Dropped
     | Credit
-    | Waiting
+    | MarkWaiting
     | Cancelled
     | Reconnect
     | Close

@@ -93,7 +93,7 @@ RULES: Final[Mapping[FrameType, FrameRule]] = {
     FrameType.CONSUME: FrameRule(frames.Consume, _REQUEST, 0),
     FrameType.CANCEL: FrameRule(frames.Cancel, _REQUEST, 0),
     FrameType.CREDIT: FrameRule(frames.Credit, _REQUEST, 0),
-    FrameType.WAITING: FrameRule(frames.Waiting, _REQUEST, 0),
+    FrameType.MARK_WAITING: FrameRule(frames.MarkWaiting, _REQUEST, 0),
     FrameType.FETCH: FrameRule(frames.Fetch, _REQUEST, 0),
     FrameType.PURGE: FrameRule(frames.Purge, _REQUEST, 0),
     FrameType.PEEK: FrameRule(frames.Peek, _REQUEST, 0),
