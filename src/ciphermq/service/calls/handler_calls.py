@@ -7,9 +7,7 @@ an attempt in the database blocks, so an async call does that in a thread. A cal
 
 from __future__ import annotations
 
-import math
-from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, nullcontext
 
 from ciphermq._common.threads import in_thread
 from ciphermq.client.receiving import settlements
@@ -64,21 +62,13 @@ class HandlerCaller(BaseCaller):
         message.send_replies(settlement)
         return settlement
 
-    @contextmanager
-    def _untimed_on_sqlite(self, call: HandlerCall) -> Iterator[None]:
+    def _untimed_on_sqlite(self, call: HandlerCall) -> AbstractContextManager[None]:
         """Suspend the call's timeout while the block records an attempt in SQLite.
 
         That write may wait for one of the application's long reads or writes, which is not the
         message's fault. The wait has a limit of its own.
         """
-        if not self._database.is_local:
-            yield
-            return
-        call.restart_timeout(after=math.inf)
-        try:
-            yield
-        finally:
-            call.restart_timeout()
+        return call.pausing_timeout() if self._database.is_local else nullcontext()
 
     async def call_async(self, source: CallSource, call: HandlerCall) -> Settlement:
         """Do what `call` does, with a coroutine function."""

@@ -205,7 +205,7 @@ class SqliteDatabase(ServiceDatabase):
             seconds = min(SERVICE_COMMIT_WAIT, sqlite_locks.timeout_of(db) / 2)
             until_committed.enter_context(sqlite_locks.waiting_at_most(db, seconds))
             yield db
-            call.restart_timeout(after=seconds)
+            until_committed.enter_context(call.pausing_timeout())
 
     def savepoint_async(self, borrowed: sqlite3.Connection) -> NoReturn:
         self.transaction_async()

@@ -6,7 +6,8 @@ import contextvars
 import enum
 import math
 import sys
-from collections.abc import Callable, Hashable
+from collections.abc import Callable, Hashable, Iterator
+from contextlib import contextmanager
 
 from ciphermq._common import clock
 from ciphermq._common.telemetry import sentry
@@ -118,6 +119,16 @@ class HandlerCall:
     def restart_timeout(self, *, after: float = 0.0) -> None:
         """Start the call's timeout anew: now, or `after` that many seconds."""
         self.timeout_start = clock.source.monotonic() + after
+
+    @contextmanager
+    def pausing_timeout(self) -> Iterator[None]:
+        """Leave the block's time out of the call's timeout, and out of its measured duration."""
+        used = clock.source.monotonic() - self.timeout_start
+        self.timeout_start = math.inf
+        try:
+            yield
+        finally:
+            self.timeout_start = clock.source.monotonic() - used
 
     def stop_timeout(self) -> None:
         """Keep the call from timing out, until `restart_timeout`."""
