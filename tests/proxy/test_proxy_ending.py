@@ -130,7 +130,7 @@ async def test_nobody_waits_long_for_a_name(monkeypatch: pytest.MonkeyPatch) -> 
     assert await names.name("10.0.0.0") == "host-10.0.0.0"
 
 
-async def test_only_so_many_names_are_kept(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_the_cache_of_host_names_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "PROXY_SOURCES", 3)
     resolver, names = Resolver(monkeypatch), Hostnames()
     resolver.go.set()

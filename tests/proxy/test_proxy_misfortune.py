@@ -187,7 +187,7 @@ async def test_listening_on_one_address_only(proxy_pool: Proxies) -> None:
                 await connect(port)
 
 
-async def test_how_sessions_ended_is_counted_rightly() -> None:
+async def test_ended_sessions_are_counted_by_their_cause() -> None:
     async with Broker() as broker:
         with Proxy(workers=2) as proxy:
             port = route(proxy, broker)

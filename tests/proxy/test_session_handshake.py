@@ -466,7 +466,7 @@ async def test_a_broker_that_fails_is_passed_over(failing: Script) -> None:
         (say_nothing, WaitTimeout),
     ],
 )
-async def test_without_another_broker_the_client_is_told(failing: Script, kind: type) -> None:
+async def test_the_client_gets_320_when_its_only_broker_fails(failing: Script, kind: type) -> None:
     async with Rig(timeouts=BRIEF.get(failing)) as rig:
         script = asyncio.ensure_future(failing(rig))
         await rig.until(lambda: len(rig.admission.backends) == 1)

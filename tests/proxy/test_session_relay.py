@@ -90,7 +90,7 @@ def test_a_frame_that_is_cut_is_left_to_python(relayed: Relayed, cut: int) -> No
         b"\1\0\0\x80\0\0\0",
     ],
 )
-def test_what_is_no_frame_is_left_to_python(relayed: Relayed, wrong: bytes) -> None:
+def test_a_malformed_frame_is_left_to_python(relayed: Relayed, wrong: bytes) -> None:
     relayed.say(PUBLISH + wrong)
     assert relayed.left == [(len(PUBLISH + wrong), None)]
 
