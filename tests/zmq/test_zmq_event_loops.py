@@ -99,7 +99,7 @@ async def test_errors_reach_a_waiting_call(certificates: Certificates, tmp_path:
             waiting.cancel()
 
 
-async def test_a_revoked_client_is_disconnected_and_cannot_return(authority: Certificates) -> None:
+async def test_a_revocation_disconnects_a_client_and_keeps_it_out(authority: Certificates) -> None:
     async with asyncio.timeout(SOON), looped.TlsRouter(server(authority)) as router:
         port = router.socket.bind_to_random_port("tcp://127.0.0.1")
         async with looped.TlsDealer(client(authority), server_name="localhost") as alice:
