@@ -219,7 +219,7 @@ async def test_queues_are_searched_for_and_those_with_most_come_first(
     assert [row["queue"] for row in rows(found, "Queues")] == ["q9"]
 
 
-async def test_connections_refusals_and_identities(rig: Rig) -> None:
+async def test_the_page_lists_connections_refusals_and_identities(rig: Rig) -> None:
     alice, _ = await rig.client("alice"), await rig.registered("bob")
     assert await alice.send(batch(sender="bob", to="bob")) == "access-refused"
     connected = rows(await view(rig, "connections"), "Connections")
@@ -261,7 +261,7 @@ async def test_queues_are_sorted_and_paged_over_all_of_them(rig: Rig) -> None:
         assert await listed(f"-{column}")
 
 
-async def test_exchanges_and_bindings(rig: Rig) -> None:
+async def test_the_page_lists_exchanges_and_bindings(rig: Rig) -> None:
     engine = rig.broker.engine
     await engine.declare_exchange(ExchangeSpec("events", ExchangeType.TOPIC, "alice"))
     await engine.declare_exchange(ExchangeSpec("unused", ExchangeType.FANOUT))
@@ -441,7 +441,7 @@ async def test_only_administrators_purge_and_that_is_recorded(rig: Rig) -> None:
     ] == [("purged", "carol", "bob"), ("not purged", "carol", "nobody")]
 
 
-async def test_links_and_logins_end(rig: Rig) -> None:
+async def test_login_links_and_sessions_expire(rig: Rig) -> None:
     carol = await rig.client("carol")
     invitation = await carol.ask(Page)
     headers = await log_in(rig)

@@ -366,7 +366,9 @@ objects = ["queue:jobs"]
         ('[access.groups]\n"my men" = ["bob"]\n', "'my men'"),
     ],
 )
-def test_common_mistakes_in_rules_are_named(config: Path, text: str, message: str) -> None:
+def test_the_error_names_each_common_mistake_in_rules(
+    config: Path, text: str, message: str
+) -> None:
     assert_names(fault(config, text), message)
 
 
