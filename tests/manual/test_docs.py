@@ -149,7 +149,7 @@ def why_impossible(words: list[str]) -> str | None:
 
 
 @pytest.mark.parametrize("page", PAGES, ids=name_of)
-def test_commands_exist(page: Path) -> None:
+def test_every_documented_command_exists(page: Path) -> None:
     wrong = {
         " ".join(words): reason for words in commands_in(page) if (reason := why_impossible(words))
     }
