@@ -200,7 +200,7 @@ class EngineConformance:
         assert (got.batch_id, got.sender) == (sent.header.batch_id, "sender")
         assert got.published_ms > 1_600_000_000_000
 
-    async def test_exchanges_route(self, engine: Engine) -> None:
+    async def test_exchanges_route_batches_to_the_bound_queues(self, engine: Engine) -> None:
         await engine.declare_queue(QueueSpec("p"))
         for kind, key, other in (
             (ExchangeType.DIRECT, "k", "j"),
@@ -312,7 +312,7 @@ class EngineConformance:
         assert again.batch_id == consumer.got[0].batch_id
         assert again.redelivered
 
-    async def test_consumers_compete(self, engine: Engine) -> None:
+    async def test_competing_consumers_get_equal_shares(self, engine: Engine) -> None:
         _, first = await consume(engine)
         _, second = await consume(engine)
         sent = [batch() for _ in range(10)]
