@@ -97,7 +97,7 @@ def test_a_certificate_request_is_read_however_it_was_saved(save: Save, tmp_path
 
 
 @pytest.mark.needs("proxy")
-def test_what_is_no_text_is_named_with_its_line(tmp_path: Path) -> None:
+def test_a_file_that_is_not_utf8_is_named_with_its_line(tmp_path: Path) -> None:
     from ciphermq.proxy import config as proxy
 
     path = tmp_path / "saved"
