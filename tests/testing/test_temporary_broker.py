@@ -160,7 +160,7 @@ def test_the_environment_of_another_deployment_is_ignored(
     assert list(tmp_path.iterdir()) == []
 
 
-def test_settings_apply() -> None:
+def test_the_given_settings_apply_to_the_broker() -> None:
     with TemporaryBroker(settings={"limits": {"max_bindings": 1}}) as broker:
         bob = broker.connect_sync("bob")
         bob.declare_exchange("news")
