@@ -163,7 +163,7 @@ def test_a_damaged_wrapped_password_points_to_the_backup(tmp_path: Path) -> None
         Authority.open(path, "secret")
 
 
-def test_a_missing_or_unreadable_ca_is_reported(tmp_path: Path) -> None:
+def test_a_missing_or_damaged_ca_is_reported(tmp_path: Path) -> None:
     with pytest.raises(AuthorityError, match="`ciphermq init`"):
         CaDirectory(tmp_path)
     (tmp_path / "ca.crt").write_text("nonsense")

@@ -267,7 +267,7 @@ def test_a_signature_has_one_spelling(genuine: bytes, bob: Party, verifier: Chai
         open_as(bob, parts._replace(signature=twin).sealed(), verifier)
 
 
-def test_a_signature_made_for_another_purpose_is_none(
+def test_a_signature_made_for_another_purpose_is_refused(
     alice: Party, bob: Party, genuine: bytes, verifier: ChainVerifier
 ) -> None:
     parts = Parts.of(genuine)
