@@ -100,7 +100,9 @@ def test_the_tls_context_is_strict(alice: Path) -> None:
 # --- key records ----------------------------------------------------------------------------------
 
 
-def test_others_accept_its_key_record(deployment: Deployment, alice: Path) -> None:
+def test_another_client_accepts_an_identitys_key_record(
+    deployment: Deployment, alice: Path
+) -> None:
     record = Identity.load(alice).key_record(now_ms())
     admin = deployment.load("admin")
     found = admin.trust.accept(

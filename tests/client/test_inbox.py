@@ -450,7 +450,7 @@ def test_a_newer_programs_inbox_is_refused(path: Path) -> None:
         Inbox(path)
 
 
-def test_a_locked_file_is_an_error_only_while_it_is_locked(path: Path) -> None:
+def test_an_inbox_fails_only_while_another_process_locks_its_file(path: Path) -> None:
     with Inbox(path, timeout=0.05) as inbox:
         (batch,) = admit(inbox, arrival())
         other = sqlite3.connect(path, isolation_level=None)

@@ -83,7 +83,7 @@ def test_a_message_id_may_come_from_a_uuid_column() -> None:
 
 
 @pytest.mark.parametrize("message_id", [None, 5, b"x"])
-def test_what_is_no_message_id_is_a_usage_error(message_id: Any) -> None:
+def test_an_invalid_message_id_is_a_usage_error(message_id: Any) -> None:
     with pytest.raises(UsageError):
         ids.parse_message_id(message_id)
 
