@@ -86,7 +86,7 @@ def test_a_file_that_holds_no_key_is_refused(tmp_path: Path, content: bytes) -> 
         keys.load_public_key(path)
 
 
-def test_a_missing_key_file_is_reported(tmp_path: Path) -> None:
+def test_an_absent_key_file_is_reported(tmp_path: Path) -> None:
     with pytest.raises(IdentityError, match="missing"):
         V1Key.load(tmp_path / "nothing")
     with pytest.raises(IdentityError, match="directory"):
@@ -122,7 +122,7 @@ def test_a_private_key_of_another_length_is_refused() -> None:
         base64.b64encode(b"\7" * 32).decode() + "\n",
     ],
 )
-def test_what_is_no_public_key_is_not_registered(text: str) -> None:
+def test_a_malformed_public_key_is_refused(text: str) -> None:
     with pytest.raises(KeyRecordMalformed):
         keys.read_public_key(text)
 

@@ -208,7 +208,7 @@ async def test_a_queue_of_the_clients_own_name_is_its_inbox(v1_rig: V1Rig) -> No
     assert info.spec.inbox
 
 
-async def test_consumers_compete(v1_rig: V1Rig) -> None:
+async def test_competing_consumers_get_equal_shares(v1_rig: V1Rig) -> None:
     sender = await v1_rig.peer()
     await sender.set_up()
     receivers = [await v1_rig.peer("bob"), await v1_rig.peer("carol")]
