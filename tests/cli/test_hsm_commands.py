@@ -307,7 +307,7 @@ def test_an_identitys_files_are_wrapped_and_unwrapped(
 
 
 @pytest.mark.parametrize("kind", ["rsa", "p256"])
-def test_the_at_rest_key_is_wrapped_and_unwrapped(
+def test_the_brokers_at_rest_key_file_is_wrapped_and_unwrapped(
     hsm: SoftHsm, deployment: Deployment, capsys: Capture, kind: str,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:  # fmt: skip

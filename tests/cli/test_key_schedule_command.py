@@ -43,7 +43,7 @@ def test_schedule_keeps_the_values_that_are_not_given(
 
 
 @pytest.mark.parametrize("end", ["\n", "\r\n"])
-def test_comments_stay(deployment: Deployment, end: str) -> None:
+def test_schedule_keeps_the_files_comments(deployment: Deployment, end: str) -> None:
     path = deployment.identity("alice") / "identity.toml"
     head = '# Ask Kim.\nname = "alice"  # the shop\nurl = ""\ncustody = "files"\n'
     head += 'suite = "X25519"\nserver_name = "a # b"\n'

@@ -209,7 +209,9 @@ def test_a_remote_identitys_status_comes_from_the_ca(
     assert statuses(capsys)["alice"] == "revoked"
 
 
-def test_who_was_revoked_is_not_renewed_by_mistake(deployment: Deployment, capsys: Capture) -> None:
+def test_a_revoked_client_is_renewed_only_with_a_new_key(
+    deployment: Deployment, capsys: Capture
+) -> None:
     assert run(["ca", "revoke", "alice"]) == 0
     for words in (["alice"], ["alice", "--out", "alice.signed"]):
         _, err = said(capsys, 2, "identity", "renew", *words)
