@@ -62,7 +62,7 @@ _COUNTS = "SELECT sum(messages), sum(delivered), sum(acked) FROM ciphermq_batche
 
 def _check_all_noted(found: tuple[Any, ...], messages: int) -> None:
     """Fail if the catalog dropped rows, which would make the comparison unfair."""
-    if {int(each or 0) for each in found} != {messages + 1}:  # the sender's first
+    if {int(each or 0) for each in found} != {messages + 1}:  # with the sender's first message
         raise AssertionError(f"of {messages + 1} messages the database knows {found}")
 
 

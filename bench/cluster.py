@@ -117,7 +117,7 @@ def _kills(cluster: LocalCluster, inbox: Path) -> list[dict[str, Any]]:
     found = []
     for name, kill in kills.items():
         with Traffic(cluster, inbox) as traffic:
-            traffic.wait_for(_BEFORE)  # or the first gap would have no beginning
+            traffic.wait_for(_BEFORE)  # the first gap is measured from these messages
             kill()
             time.sleep(_SETTLE)
         found.append(

@@ -110,7 +110,7 @@ class _Receiver:
 
 
 def send(pipe: Connection, address: Address) -> None:
-    """Be the sender."""
+    """Run the sender's process."""
 
     async def run() -> None:
         async with address.sending() as client:
@@ -120,7 +120,7 @@ def send(pipe: Connection, address: Address) -> None:
 
 
 def receive(pipe: Connection, address: Address) -> None:
-    """Be the receiver, which also answers requests."""
+    """Run the receiver's process, which also answers requests."""
 
     async def run() -> None:
         receiver = _Receiver()

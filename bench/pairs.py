@@ -78,7 +78,7 @@ def window(size: int) -> int:
 
 
 def read(sock: socket.socket) -> bytes:
-    """What has come, at least a byte."""
+    """Wait for at least one byte, and return the bytes that have arrived."""
     if data := sock.recv(BLOCK):
         return data
     raise ConnectionError("the broker has ended the connection")
@@ -92,7 +92,7 @@ def counted(sock: socket.socket, marker: bytes, refusal: bytes | None = None) ->
         if refusal is not None and refusal in data:
             raise RuntimeError(f"the broker refuses: {data[-500:].decode(errors='replace')}")
         total += data.count(marker)
-        tail = data[1 - len(marker) :]  # what could be the beginning of another one
+        tail = data[1 - len(marker) :]  # may hold the start of the next marker
         yield total
 
 

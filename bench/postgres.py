@@ -41,7 +41,7 @@ class Postgres(PostgresServer):
         self._end(signal.SIGINT)
 
     def freeze(self) -> None:
-        """Stop every process of it: connections stay, and nothing answers."""
+        """Stop all of the server's processes. Connections stay open, but get no answers."""
         self._signal_all(signal.SIGSTOP)
 
     def thaw(self) -> None:

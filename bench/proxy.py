@@ -148,7 +148,7 @@ def _memory(setting: Setting, scale: float) -> dict[str, float]:
     with _holding(setting, SINK, burst):
         found["burst_kb"] = setting.memory()
     found["idle_plain_session_kb"] = round((found["burst_kb"] - found["before_kb"]) / burst, 2)
-    time.sleep(1.0)  # to give back what it will
+    time.sleep(1.0)  # let the proxy release memory
     found["after_burst_kb"] = before = setting.memory()
     with _holding(setting, "tls_in", held):
         found["idle_tls_session_kb"] = round((setting.memory() - before) / held, 2)

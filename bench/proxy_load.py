@@ -246,7 +246,7 @@ def pour(
                 del live[number]
                 poll.unregister(number)
                 sock.setblocking(True)
-                sock.sendall(CLOSE)  # its answer comes when all before it was taken
+                sock.sendall(CLOSE)  # CloseOk comes only after all messages were read
                 live_wait(sock)
     seconds = time.perf_counter() - start
     total = rounds * size * connections

@@ -55,11 +55,11 @@ class Setting:
         return cls("direct", {SINK: broker[SINK], ECHO: broker[ECHO], "tls_in": broker["tls"]})
 
     def port(self, way: str) -> int:
-        """Where that work's clients connect to."""
+        """Return the port to which this workload's clients connect."""
         return self.ports[way]
 
     def cpu(self) -> float:
-        """Seconds that its processes have used, to the nanosecond."""
+        """Return the CPU seconds that the proxy's processes have used, to the nanosecond."""
         return sum(
             int(task.read_text().split()[0]) / 1e9
             for pid in self.processes
@@ -67,7 +67,7 @@ class Setting:
         )
 
     def memory(self) -> float:
-        """kB of its processes, what they share counted once (PSS)."""
+        """Return the kB that the proxy's processes use, with shared pages counted once (PSS)."""
         total = 0
         for pid in self.processes:
             for line in Path(f"/proc/{pid}/smaps_rollup").read_text().splitlines():

@@ -168,7 +168,7 @@ class Process:
         return self._process.pid or 0
 
     def ask(self, *command: Any) -> Any:
-        """Send a command to a worker that takes several, and return its answer."""
+        """Send a command to a worker that takes commands, and return the answer."""
         self._ours.send(command)
         return self._ours.recv()
 

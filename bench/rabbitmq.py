@@ -53,7 +53,7 @@ class RabbitClient:
                 acknowledged = came
             if came == count:
                 break
-        # An acknowledgement has no answer, but what is asked behind it has one.
+        # An ack gets no answer. So send a request, whose answer shows that all acks were read.
         self.sock.sendall(frame.marshal(commands.Queue.Declare(0, self._queue, passive=True), 1))
         declared = b"\0\x32\0\x0b\x06" + self._queue.encode()
         answers = pairs.counted(self.sock, declared)

@@ -90,7 +90,7 @@ async def _consuming(pipe: Connection, identity: Path, load: pairs.Load) -> dict
         pipe.send("ready")
         await asyncio.to_thread(pipe.recv)
         began, cpu = time.monotonic(), time.process_time()
-        expected = load.count + 1  # with the first one
+        expected = load.count + 1  # including the first message
         came = 0
         async with client.receiver(limit=expected) as receiver:
             async for batch in receiver.batches():

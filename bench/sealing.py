@@ -68,7 +68,7 @@ class Side:
                 raise ConnectionError("the broker has ended the connection")
             found = data.count(DELIVER)
             count -= found
-            # What could be the beginning of another one, and has not been counted.
+            # Keep the last bytes, which may hold the start of the next delivery's marker.
             tail = data[-len(DELIVER) + 1 :]
 
 

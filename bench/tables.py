@@ -83,10 +83,10 @@ class Store(Protocol):
         """Write everything to the disk."""
 
     def size(self) -> int:
-        """Return the bytes that it takes, in memory or on the disk."""
+        """Return the store's size in bytes, in memory or on the disk."""
 
     def open_again(self) -> None:
-        """Close it, and open it as another process would."""
+        """Close the store, and reopen it as another process would."""
 
     def close(self) -> None:
         """Release everything."""

@@ -175,7 +175,7 @@ async def pass_all(
             began, answered = await run(_send, _Place.of(stage, "sender_1"), queue, way, messages)
             ended = await receiving
         except BaseException:
-            broker.kill()  # lest the receiver wait for ever
+            broker.kill()  # otherwise the receiver would wait for ever
             raise
         behind = waiting = await _waiting(watcher)
         while waiting:

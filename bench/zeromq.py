@@ -115,7 +115,7 @@ def _round(
     dealer.connect(f"tcp://127.0.0.1:{port}")
     payload = os.urandom(size)
     send, recv = _sender(dealer, kind, size), dealer.recv_multipart
-    for _ in range(10):  # connected, shaken hands, warm
+    for _ in range(10):  # connect, finish the handshake and warm up
         send([payload])
         recv()
     cpu = time.process_time()
