@@ -117,7 +117,7 @@ def test_peek_shows_what_can_be_seen_without_a_key(tmp_path: Path, capsys: Captu
     assert run_json(capsys, "purge", "bob", "--yes") == (0, {"queue": "bob", "messages": 2})
     assert run_json(capsys, "peek", "bob") == (0, [])
     assert run_json(capsys, "peek", "bob", "--count", "100") == (0, [])
-    assert run_json(capsys, "peek", "bob", "--count", "0")[0] == 2  # before anybody is asked
+    assert run_json(capsys, "peek", "bob", "--count", "0")[0] == 2  # the broker is not asked
 
 
 def test_dead_letters_that_a_full_queue_does_not_take_are_named(

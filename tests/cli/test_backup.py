@@ -62,7 +62,7 @@ def test_a_backup_is_restored_whole(
     before, after = contents(deployment.server_dir), contents(restored)
     assert set(after) == {*before, "data/storage.marker", "data/restored-groups.json"}
     del after["data/storage.marker"]
-    for name in ("data/catalog.db", "data/journal/bounds"):  # the same in other bytes
+    for name in ("data/catalog.db", "data/journal/bounds"):  # same content, other bytes
         del before[name], after[name]
     assert after == before | {"data/restored-groups.json": b"null\n"}
 

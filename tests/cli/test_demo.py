@@ -85,7 +85,7 @@ def test_the_demo_prints_a_table_and_can_keep_its_files(
     assert (kept / "run" / "deployment" / "server" / "config.toml").is_file()
     assert processes_in(tmp_path) == []
 
-    # It never writes over anything.
+    # The demo refuses to overwrite an existing directory.
     assert run(["demo", "--messages", "500", "--keep", str(kept)]) == 1
     assert str(kept) in capsys.readouterr().err
 
@@ -104,7 +104,7 @@ def test_a_signal_in_the_middle_leaves_nothing(
     process.communicate(timeout=200)
     assert process.returncode == 130
     assert list(tmp_path.iterdir()) == []
-    # One that was just being started is killed by the kernel, a moment later.
+    # The kernel kills a process that was still starting a moment later, so wait for that.
     until(lambda: not processes_in(tmp_path), "the end of its processes")
 
 
@@ -127,7 +127,7 @@ def test_a_killed_demo_leaves_no_process(tmp_path: Path) -> None:
 
 
 def compare(tmp_path: Path, received: bytes) -> DemoResult:
-    """What the demo finds when this came out for ``a b c``."""
+    """Return the demo's verdict on this output, if the lines ``a b c`` were sent."""
     from rich.console import Console
 
     demo = DemoRun(tmp_path, 3, kill=False, console=Console(quiet=True))

@@ -101,10 +101,10 @@ def test_a_module_that_is_broken_hides_no_other(
     assert hsm.label in said
     _, found = run_json(capsys, "hsm", "list")
     assert [bool(each["fault"]) for each in found["modules"]] == [True, False]
-    # Nor need one say which it is, where only one shows the token.
+    # --module is not needed if only one module has the token.
     says(capsys, "hsm", "make-key", "--id", "0a", "--token", hsm.label)
     assert "broken.so" in refuses(capsys, 4, "hsm", "make-key", "--token", "other")
-    # Alone, it is what is wrong.
+    # If the broken module is chosen explicitly, the command fails and names it.
     assert str(broken) in refuses(capsys, 2, "hsm", "list", "--module", broken)
 
 
@@ -232,7 +232,7 @@ def test_a_terminal_shows_that_a_token_is_waited_for(
     assert out == ""
     assert hsm.label in err
     lines = err.splitlines()
-    assert len(lines) == len(set(lines)) <= 2  # the start's and the queue's, however often it looks
+    assert len(lines) == len(set(lines)) <= 2  # at most one line each for start and queue
     hsm.put_back()
     got = says(capsys, "receive", "--raw", "--identity", "carol", "--count", "1", "--wait", "60")
     assert got == "one\n"
@@ -258,7 +258,7 @@ def test_a_token_identity_is_enrolled_from_another_machine(
     assert settings.token.signing_key == "0b"
     again = says(capsys, "identity", "request", "dora", "again", "--to", "dora")
     assert "already" in again
-    # Nobody may slip a request of his own behind it.
+    # The CA refuses a file in which another request was appended to the genuine one.
     says(capsys, "identity", "request", "dora", "other", "--to", "second")
     text = Path("dora.request").read_text()
     first = text[: text.index("-----BEGIN", 10)]

@@ -273,7 +273,7 @@ def test_former_keys_are_deleted_when_their_owner_says_so(
     assert run(["keys", "renew"]) == 0
     assert run(["keys", "renew", "--new-key"]) == 0
     capsys.readouterr()
-    # Until a moment ago it could be sealed to.
+    # Senders could seal to the former key until a moment ago, so it is not deleted yet.
     assert run_json(capsys, "keys", "prune", "--older-than", "0") == (0, {"deleted": []})
     keys = deployment.load("alice").keys
     (former,) = (key.key_id for key in keys.keyring if key is not keys.current)

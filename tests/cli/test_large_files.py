@@ -43,7 +43,7 @@ def chunks(broker: Broker) -> int:
 
 
 def killed_when(process: CommandProcess, condition: Callable[[], bool]) -> None:
-    """Kill it as soon as `condition` holds, which must be before its end."""
+    """Kill the process as soon as `condition` holds. Fail if the process ends first."""
     deadline = time.monotonic() + 60
     while not condition():
         assert process.running, process.output

@@ -514,7 +514,7 @@ def test_a_restore_that_is_killed_at_any_file_can_be_run_again(
     archive.restore(backup, target, in_place=True, progress=keep)
     keep(0, 0)
     assert len(states) > 8
-    for state in states[-6:]:  # those before have only files in the target
+    for state in states[-6:]:  # earlier states only have files in the target
         remove(volume)
         remove(target)
         state.rename(volume)

@@ -1,4 +1,4 @@
-"""What is received into a file is in it once, whatever goes wrong when."""
+"""Each received message is in the output file once, whatever fails at any moment."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from ciphermq.protocol.body import Body
 
 
 class Delivered:
-    """A delivery that nobody asks about."""
+    """A delivery that ignores how it is settled."""
 
     lost = False
 

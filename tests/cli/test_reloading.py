@@ -124,7 +124,7 @@ async def test_sighup_loads_a_renewed_certificate_and_keeps_connections(
 
 
 def test_the_server_survives_sighup_while_it_starts(deployment: Deployment, tmp_path: Path) -> None:
-    """Held in the reading of its configuration, which comes through a pipe."""
+    """The configuration is a named pipe, so the server blocks while it reads that file."""
     text = deployment.config.read_text()
     deployment.config.unlink()
     os.mkfifo(deployment.config)
@@ -132,7 +132,7 @@ def test_the_server_survives_sighup_while_it_starts(deployment: Deployment, tmp_
     words = ["server", "--config", str(deployment.config)]
     process = CommandProcess("server", words, log=tmp_path / "server.out", environment=settings)
     try:
-        with deployment.config.open("w") as pipe:  # which waits until somebody reads
+        with deployment.config.open("w") as pipe:  # blocks until the server opens the pipe
             os.kill(process.pid, signal.SIGHUP)
             pipe.write(text)
         process.wait_for("ciphermq ready")

@@ -27,7 +27,7 @@ LINES = b"".join(b"%d %s\r\n" % (number, b"x" * (number * 7 % 300)) for number i
 
 
 def killed_when(process: CommandProcess, condition: Callable[[], bool]) -> bool:
-    """Kill it as soon as `condition` holds; False when it had ended before."""
+    """Kill the process as soon as `condition` holds. Return False if it has ended first."""
     deadline = time.monotonic() + 60
     while not condition():
         if not process.running:

@@ -85,7 +85,7 @@ def test_a_repeated_revocation_changes_nothing_but_installs_the_crl(
 ) -> None:
     before = (deployment.server_dir / "crl.pem").read_bytes()
     assert run(["ca", "revoke", "alice"]) == 0
-    # As if it had been stopped before it could.
+    # Put the old CRL back, as if the command had been stopped before it installed the new one.
     (deployment.server_dir / "crl.pem").write_bytes(before)
     out, _ = said(capsys, 0, "ca", "revoke", "alice")
     assert "already" in out
@@ -256,7 +256,7 @@ def test_a_failed_copy_of_the_crl_is_reported_and_the_others_are_made(
     deployment: Deployment, capsys: Capture
 ) -> None:
     home, other = deployment.identity("alice"), deployment.identity("bob")
-    (home / "identity.toml").write_text("name = = ")  # which is no reason to go without
+    (home / "identity.toml").write_text("name = = ")  # alice must still get the CRL
     (other / "trust.json").write_text("damaged")
     out, err = said(capsys, 2, "ca", "revoke", "alice")
     assert "alice" in out

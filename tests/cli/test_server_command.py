@@ -162,7 +162,7 @@ def test_simultaneous_signals_are_one_request(deployment: Deployment, servers: S
 def test_an_unusable_data_directory_stops_the_start(
     deployment: Deployment, capsys: Capture
 ) -> None:
-    # Not even root makes one there, as in a container whose configuration is mounted.
+    # Not even root can create a directory in /sys, as on a container's read-only mount.
     status, said = refused_start(capsys, deployment.config, CIPHERMQ_STORAGE__DIRECTORY="/sys/data")
     assert status == 2
     assert "storage.directory = /sys/data" in said

@@ -1,4 +1,4 @@
-"""A receiver that runs says what it waits for, why, and that it is over."""
+"""A running receiver reports what it waits for and why, and when the wait is over."""
 
 from __future__ import annotations
 
