@@ -30,6 +30,9 @@ any text. A release empties this list."""
 MAY_PASS: dict[str, list[str]] = {
     "a service discards a failing message's older copies, so fewer of them become dead letters": [
         "test_any_one_dead_letter_can_be_redriven[*-unkeyed]",
+        "test_its_copies_are_dead_letters_without_a_call[raises]",
+        "test_its_copies_are_dead_letters_without_a_call[nacks]",
+        "test_replicas_reject_each_copy_and_their_redrive_has_one_effect",
     ],
 }
 """Like `INTENDED`, for tests whose outdated expectation still holds in some orders of events."""

@@ -88,7 +88,12 @@ def postpone(
     return is_news
 
 
+def latest_end_ms(now_ms: int) -> int:
+    """Return the latest time until which a notice can have paused a row."""
+    return now_ms + _LONGEST_PAUSE_MS + _CLOCKS_APART_MS
+
+
 def too_far_ahead(now_ms: int) -> Operation[str]:
     """Return the SQL condition for rows that were postponed while the clocks were ahead."""
     queued = yield from read_queued_ms()
-    return f"{queued} > sent_ms AND {queued} > {now_ms + _LONGEST_PAUSE_MS + _CLOCKS_APART_MS:d}"
+    return f"{queued} > sent_ms AND {queued} > {latest_end_ms(now_ms):d}"

@@ -74,7 +74,7 @@ class CallRecords:
         self._isolation = isolation
         self._on_error = on_error
         self._conflicts = ConflictRetries()
-        self._to_undo: deque[tuple[str, str]] = deque(maxlen=_MOST_TO_UNDO)
+        self._to_undo: deque[tuple[str | None, str]] = deque(maxlen=_MOST_TO_UNDO)
         """The sender and the id of each message whose last call was no attempt, but is still on
         record as one, because SQLite was locked.
         """

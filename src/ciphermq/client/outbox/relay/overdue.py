@@ -40,7 +40,8 @@ def _may_probe(reached_ms: int | str, policy: Receipts, now_ms: int) -> str:
     """
     queued = paused_rows.queued_ms(policy)
     return as_filter(
-        f"CASE WHEN {queued} > sent_ms THEN {queued} >= {reached_ms} AND again_ms <= {now_ms:d}"
+        f"CASE WHEN {queued} > sent_ms AND {queued} <= {paused_rows.latest_end_ms(now_ms):d}"
+        f" THEN {queued} >= {reached_ms} AND again_ms <= {now_ms:d}"
         f" ELSE sent_ms BETWEEN {reached_ms} AND {now_ms:d} END"
     )
 
