@@ -52,7 +52,10 @@ async def test_prefetched_messages_do_not_time_out(
 async def test_acks_of_later_messages_renew_an_earlier_one(
     broker: Broker, alice: Client, bob: Client
 ) -> None:
-    """The client must renew it: at an ack, the broker extends only later deliveries."""
+    """At an ack, the broker extends only later deliveries.
+
+    So the client must renew earlier ones.
+    """
     await bob.declare_queue("hasty", ack_timeout_ms=600, max_tries=1)
     sender = alice.sender("bob", queue="hasty")
     for _ in range(20):
@@ -79,7 +82,7 @@ async def test_a_slow_handler_causes_no_duplicates(
     async with bob.receiver("hasty", prefetch=prefetch, timeout=1.5) as messages:
         with pytest.raises(WaitTimeout):
             async for message in messages:
-                # It ends at the moment of a timeout, so its ack may cross the next delivery.
+                # The slow call ends just at a timeout, so its ack may cross the redelivery.
                 await asyncio.sleep(1 if message.payload == b"2" else 0.01)
                 done.append(message.payload)
     assert done == [b"%d" % number for number in range(6)]
@@ -135,7 +138,7 @@ def batch_of(sender: str, batch_id: bytes) -> bytes:
 
 
 def test_an_ack_that_crosses_a_redelivery_is_sent_again() -> None:
-    """The broker gives the messages out again before it hears of it: they are done."""
+    """The broker redelivers messages before their ack arrives, although they are done."""
     session, seen = Session(), []
     consumer = ConsumerDeliveries(session, on_delivery=seen.append)  # type: ignore[arg-type]
     consumer.started(Ok(request=1, result=1, ack_timeout_ms=100))
@@ -151,7 +154,7 @@ def test_an_ack_that_crosses_a_redelivery_is_sent_again() -> None:
     assert session.acked[2:] == [(2, b""), (3, b"")]
     assert len(seen) == 1
     assert not consumer.held
-    # Whoever knows the id can give it to a batch of his own, and must not have hers swallowed.
+    # Mallory can reuse Alice's batch id. The two batches must not be taken for duplicates.
     consumer.deliver(DeliverFrame(1, 4, 1, True, 0, b"", b"", batch_of("mallory", batch_id)))
     assert len(seen) == 2
 
@@ -171,7 +174,7 @@ def test_an_old_broker_gets_a_renewal_for_each_delivery(
 
 
 def test_a_transient_request_does_not_take_the_renewal_of_stored_messages() -> None:
-    """It has no ack timeout, so renewing it tells the broker nothing about those behind it."""
+    """A transient request has no ack timeout, so renewing it would not renew later deliveries."""
     session = Session()
     consumer = ConsumerDeliveries(session)  # type: ignore[arg-type]
     consumer.started(Ok(request=1, result=1, ack_timeout_ms=300_000))
@@ -185,7 +188,7 @@ def test_a_transient_request_does_not_take_the_renewal_of_stored_messages() -> N
 async def test_a_late_nack_loses_nothing_at_a_broker_that_ignores_it(
     broker: Broker, alice: Client, bob: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A broker of 2.0.0b1 does, and took the last ack for one of all three messages."""
+    """A 2.0.0b1 broker ignores a late nack, and took the last ack to cover all three messages."""
     monkeypatch.setattr(Deliveries, "forget_late", lambda *_: None)
     await bob.declare_queue("hasty", ack_timeout_ms=100)
     await alice.sender("bob", queue="hasty").send_many([b"1", b"2", b"3"])

@@ -57,7 +57,8 @@ async def test_a_plain_handler_may_take_long(broker: Broker, deployment: Deploym
 async def test_deliveries_are_read_while_the_loop_is_blocked(
     broker: Broker, deployment: Deployment
 ) -> None:
-    """More than sockets hold: a broker that can't write for long closes the connection, too."""
+    """The payloads exceed the socket buffers, and a broker disconnects if it can't write for
+    long."""
     payloads = [bytes([number]) * 1_000_000 for number in range(24)]
     async with connected(broker, deployment) as bob:
         await bob.sender("bob").send_many(payloads)

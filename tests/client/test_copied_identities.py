@@ -64,7 +64,7 @@ async def test_a_new_key_is_registered_whatever_a_copy_did(
 ) -> None:
     here, there = copied(deployment, tmp_path)
     async with connect(broker.url, identity=there) as bob:
-        # Its clock is ahead: the versions of its records are, too.
+        # The copy's clock is ahead, so its records have higher versions.
         there.make_key_record(now_ms(), after=now_ms() + 3_600_000)
         await bob.register_key()
     async with connect(broker.url, identity=here) as bob:
@@ -76,7 +76,7 @@ async def test_a_new_key_is_registered_whatever_a_copy_did(
 async def test_processes_that_share_an_identity_register_at_once(
     deployment: Deployment, broker: Broker
 ) -> None:
-    """Each makes a record of its own, and the broker takes only those that are newer."""
+    """Each process makes its own record, and the broker accepts only a newer record."""
     async with AsyncExitStack() as stack:
         clients = [
             await stack.enter_async_context(connect(broker.url, identity=deployment.load("bob")))

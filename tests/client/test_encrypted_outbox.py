@@ -365,7 +365,7 @@ async def test_relays_that_keep_deposing_each_other_send_each_message_once_and_i
         )
         other, sent = await join("alice"), []
         async with alice.relay(pooled) as first, other.relay(pooled) as second:
-            await first.drained(TIMEOUT)  # it has done its first writes
+            await first.drained(TIMEOUT)  # the relay has done its first writes
             for _ in range(4):
                 stored.sql("UPDATE @relay SET until_ms = 0")
                 await until_async(lambda: first.active and second.active)  # one doesn't know yet
@@ -384,7 +384,7 @@ async def test_relays_that_keep_deposing_each_other_send_each_message_once_and_i
 async def test_a_transaction_that_commits_late_is_not_skipped(
     alice: Client, bob: Client, database: Database
 ) -> None:
-    """Nor does it hold up another that adds the same new route and key."""
+    """The open transaction doesn't block another one that adds the same new route and key."""
     with ExitStack() as stack, psycopg.connect(database.url) as slow:
         stored = AnyOutbox(stack, database.url, alice.identity)
         async with alice.relay(stored.outbox) as running:

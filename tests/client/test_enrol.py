@@ -1,4 +1,4 @@
-"""Identities made here and elsewhere, moved, renewed, and what must not come of it."""
+"""Identities are created locally or by request, exported and renewed; bad input is refused."""
 
 from __future__ import annotations
 
@@ -192,7 +192,7 @@ def test_a_renewal_keeps_the_key_and_installs_the_newest_crl(
     loaded = Identity.load(alice)
     assert certificate_key(alice) == key
     assert read_certificate(alice).not_valid_after_utc > before.not_valid_after_utc
-    assert loaded.verifier.crl_number == 3  # one more, which counts for as long as it
+    assert loaded.verifier.crl_number == 3  # a new CRL, which lasts as long as the certificate
 
 
 def test_a_renewal_with_a_new_key_keeps_the_passphrase(deployment: Deployment) -> None:
@@ -207,7 +207,8 @@ def test_a_renewal_with_a_new_key_keeps_the_passphrase(deployment: Deployment) -
     )
     loaded = Identity.load(path, "mine")
     assert loaded.certificate.public_key() != old.certificate.public_key()
-    # A thief of the old one may have the sealing key, too. What waits still opens.
+    # A thief of the old certificate key may have the sealing key too, so both are replaced. The old
+    # sealing key is kept for waiting messages.
     assert loaded.current_key.key_id != old.current_key.key_id
     assert old.current_key.key_id in loaded.keyring
     # And from then on the new key is the one that is renewed.

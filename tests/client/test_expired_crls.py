@@ -50,19 +50,20 @@ async def test_the_client_fetches_the_new_crl_and_checks_the_broker_by_it(
 async def test_a_broker_whose_certificate_was_revoked_meanwhile_gains_nothing(
     deployment: Deployment,
 ) -> None:
-    """It may send the CRL that revokes it, or the expired one: nothing else is asked."""
+    """The client only asks for a CRL, and gets the expired one or the one that revokes the
+    broker."""
     async with running_broker(deployment) as stolen:
         server = next(item for item in deployment.authority.issued() if not item.is_client)
         serial = server.certificate.serial_number
         newest = deployment.authority.issue_crl(now_ms=now_ms(), revoke=[serial])
-        # It keeps the expired CRL: then the client has nothing new, and refuses the broker.
+        # If the broker sends the expired CRL, the client has no valid CRL and refuses the broker.
         (ended,) = files.read_crls(deployment.identity("alice"))
         verifier = stolen.server.context.keys._verifier()
         old = RevocationList(ended, verifier.authorities)
         verifier._crls, verifier.revocation_lists = {old.issuer: old}, (old,)
         with pytest.raises(TlsFailed, match="expired"):
             await connect(stolen.url, identity=deployment.load("alice"))
-        # Given the newest, the client believes that, and refuses the broker all the more.
+        # If the broker sends the newest CRL, the client finds that the broker is revoked.
         verifier.use(newest)
         with pytest.raises(TlsFailed, match="revoked"):
             await connect(stolen.url, identity=deployment.load("alice"))

@@ -803,7 +803,7 @@ async def test_a_redriven_message_is_no_start_for_a_new_receiver(
 async def test_processes_of_one_identity_have_streams_of_their_own(
     alice: Client, bob: Client, join: Join, gaps: Reports
 ) -> None:
-    """So has one that is restored from a backup: nothing of a stream is in the identity."""
+    """An identity stores nothing about streams, so a restored process gets a new stream too."""
     for client in (alice, await join("alice"), alice):
         await send(client, "x")
     async with bob.receiver(limit=3, on_gap=gaps, whole_stream=True) as receiver:

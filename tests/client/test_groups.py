@@ -152,7 +152,7 @@ async def test_a_removed_member_can_neither_consume_nor_open_later_messages(
     with pytest.raises(AccessRefused, match="members"):
         await bob.fetch(GROUP)
     shop._key_cache.discard(GROUP)
-    # An exchange, or a hostile broker, can still bring it the messages.
+    # An exchange or a hostile broker can still deliver the group's messages to Bob.
     await shop.sender(GROUP, queue="bob").send("after")
     async with bob.receiver("bob") as messages:
         waiting = asyncio.create_task(messages.next())
@@ -161,7 +161,8 @@ async def test_a_removed_member_can_neither_consume_nor_open_later_messages(
         assert await waiting is None
     (row,) = await bob.peek("dead.bob")
     assert row["dead"]["reason"] == "not-for-this-receiver"
-    # Added again, it has the key, too. It doesn't ask for the record twice in a second.
+    # Once Bob is added again, he gets the key. A client fetches a record at most once a second, so
+    # clear his cache.
     bob._unsealer.groups._newest.discard(GROUP)
     await alice.groups.add(GROUP, "bob")
     await bob.redrive("dead.bob")
@@ -248,7 +249,7 @@ async def test_only_members_answer_requests(
         assert (reply.sender, reply.text) == ("bob", "done")
     receiver.stop()
     await task
-    # One that was added after the request's record counts as well.
+    # A member that was added after the request's group record can answer too.
     asking = asyncio.create_task(shop.request(GROUP, "?", timeout=60))
     await alice.groups.add(GROUP, "carol")
     async with carol.receiver(GROUP, limit=1) as messages:
@@ -306,7 +307,7 @@ async def test_a_batch_for_an_invented_key_is_dead_lettered(
     await shop.sender(GROUP).send("bad")
     monkeypatch.setattr(shop._sealer, "keys", honest)
     await shop.sender(GROUP).send("good")
-    # It doesn't stop the member, and counts no delivery attempts.
+    # The batch doesn't stop the member, and uses no delivery attempts.
     assert await some(bob, 1) == ["good"]
     redeliveries = 0
     while redeliveries <= limits.MAX_TRIES:

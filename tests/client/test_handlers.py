@@ -91,8 +91,7 @@ def test_an_outage_costs_no_delivery_attempt_in_sync(in_sync: sync.Client) -> No
 async def test_a_pause_outlasts_the_queues_ack_timeout(
     bob: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """What waits for the end of the outage is still wanted: it must neither time out nor be done
-    twice."""
+    """A message that waits for the end of the outage must neither time out nor be handled twice."""
     monkeypatch.setattr("ciphermq.client.receiving.calls.handling.REQUEUE_PAUSE_INITIAL", 5)
     await bob.declare_queue("hasty", max_tries=1, ack_timeout_ms=1000)
     sender = bob.sender("bob", queue="hasty")
@@ -206,7 +205,7 @@ def test_idle_threads_get_messages_while_one_works(in_sync: sync.Client) -> None
             overtaken.extend(others.acquire(timeout=5) for _ in range(5))
             return
         if message.payload == b"2":
-            time.sleep(0.2)  # the thread that had the one before waits by then
+            time.sleep(0.2)  # let the previous message's thread become idle
         others.release()
 
     receiver.run(handle, concurrency=3)
@@ -217,7 +216,7 @@ def test_idle_threads_get_messages_while_one_works(in_sync: sync.Client) -> None
 def test_long_work_does_not_hold_up_the_acks_in_sync(
     in_sync: sync.Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, remembers: bool
 ) -> None:
-    """Else a crash would repeat what was done long ago."""
+    """Otherwise a crash would repeat messages that were handled long ago."""
     monkeypatch.setattr(limits, "ACK_INTERVAL", 0.05)
     in_sync.sender("bob").send_many([b"0", b"1", b"2"])
     inbox = ciphermq.Inbox(tmp_path / "inbox") if remembers else None
@@ -291,7 +290,7 @@ def test_a_thread_that_fails_in_its_loop_leaves_its_message_to_the_others(
 
 @pytest.mark.usefixtures("short_backoff")
 async def test_a_handler_whose_own_task_was_cancelled_has_failed(bob: Client) -> None:
-    """It is no reason to stop: a consumer that ends in silence is missed too late."""
+    """The receiver must keep running, because a consumer that ends silently is noticed too late."""
     await bob.sender("bob").send(b"x")
     asked = []
 

@@ -138,7 +138,7 @@ def test_a_record_does_not_outlive_its_certificate(deployment: Deployment) -> No
     said = keyrecord.parse(loaded.make_key_record(now_ms())).record
     end_ms = int(loaded.certificate.not_valid_after_utc.timestamp() * 1000)
     assert said.not_after_ms == end_ms
-    # Even after the end a record can be made, and is refused by whoever sees it.
+    # A record can still be made after the certificate has expired, but everybody refuses it.
     late = keyrecord.parse(loaded.make_key_record(end_ms + DAY_MS)).record
     assert late.not_after_ms == late.not_before_ms + 1
 
@@ -160,7 +160,7 @@ def test_a_certificate_outside_its_validity_fails_the_check(tmp_path: Path) -> N
     loaded = Identity.load(deployment.add("old"))
     with pytest.raises(CertificateError, match="identity renew old"):
         loaded.check(now_ms() + 366 * DAY_MS)
-    # One from the future there is not: no renewal would help.
+    # A certificate that is not valid yet means a wrong clock, which no renewal would fix.
     with pytest.raises(ClockWrong):
         loaded.check(now_ms() - 2 * DAY_MS)
 

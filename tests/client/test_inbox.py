@@ -126,7 +126,8 @@ def test_an_ack_whose_commit_failed_is_sent_after_the_next_commit(
 
 
 def test_uncommitted_acks_raise_the_credit(path: Path) -> None:
-    """The broker delivers others for it, until it gets the acks and gives credit by itself."""
+    """The extra credit lets the broker deliver more messages while the acks wait for their
+    commit."""
     done: list[int] = []
     with Inbox(path) as inbox:
         flusher = AckFlusher(inbox, on_done=done.append)
@@ -282,7 +283,7 @@ def test_apply_says_whether_there_was_anything_to_do(path: Path) -> None:
 
 
 def test_two_receivers_of_one_batch_do_each_message_once(path: Path) -> None:
-    """Its ack timed out, say, and another receiver was given it."""
+    """A second receiver can get the same batch, for example after an ack timeout."""
     one_arrival, other_arrival = arrival(), arrival()
     with Inbox(path) as here, Inbox(path) as there:
         one, other = AckFlusher(here), AckFlusher(there)
@@ -395,7 +396,7 @@ def test_a_message_is_done_in_the_inbox_it_came_through(path: Path, tmp_path: Pa
 
 
 def test_an_inbox_is_of_the_process_that_opened_it(path: Path) -> None:
-    """SQLite's locks are, so that a file used across a fork would be damaged."""
+    """SQLite's locks belong to one process, so using the file across a fork would damage it."""
     with Inbox(path) as inbox:
         (batch,) = admit(inbox, arrival())
         reader, writer = os.pipe()
@@ -471,7 +472,7 @@ def test_the_inbox_file_is_private(path: Path) -> None:
 
 
 def do(inbox: Inbox, *arrivals: UnsealedBatch) -> None:
-    """Each is new, and its work is done."""
+    """Check that each batch is new to the Inbox, and commit it as done."""
     batches = admit(inbox, *arrivals)
     assert len(batches) == len(arrivals)
     with inbox.transaction(*batches):
@@ -492,7 +493,7 @@ def test_done_messages_are_remembered_for_ever_by_default(path: Path, store_payl
 
 @pytest.mark.parametrize("store_payloads", [False, True])
 def test_a_batch_older_than_the_memory_is_refused(path: Path, store_payloads: bool) -> None:
-    """However long ago it was done: it is known, or it is refused."""
+    """However long ago a batch was done, the Inbox either deduplicates or refuses it."""
     start = now = 1e9
     with Inbox(path, store_payloads=store_payloads, remember=30 * DAY, clock=lambda: now) as inbox:
         done = [arrival(number, made=start + number * DAY) for number in range(100)]
@@ -681,7 +682,10 @@ _FORMER_TABLES = """
 
 
 def test_a_version_1_inbox_is_migrated_and_repeats_nothing(path: Path) -> None:
-    """What it knew is known; what it had forgotten by its rule of 31 days is refused."""
+    """Remembered batches stay duplicates.
+
+    Batches forgotten after version 1's 31 days are refused.
+    """
     now = time.time()
     whole, part, v1 = (
         arrival(1, made=now - 20 * DAY),
@@ -714,7 +718,7 @@ def test_a_version_1_inbox_is_migrated_and_repeats_nothing(path: Path) -> None:
 
 
 def test_a_version_1_inbox_repeats_nothing_after_the_clock_was_set_back(path: Path) -> None:
-    """It forgot by the clock of that time, which its newest row tells."""
+    """Version 1 pruned by the clock of its time, which the Inbox infers from the newest row."""
     now = time.time()
     with sqlite3.connect(path) as db:
         db.executescript(_FORMER_TABLES)
@@ -800,7 +804,8 @@ def test_stored_messages_that_are_nacked_come_again_after_a_while(path: Path) ->
 
 
 def test_each_stored_message_has_its_own_delivery_count(path: Path) -> None:
-    """Were they the batch's, one failure of many messages would be the last of some."""
+    """With one count for the batch, one failure of each message would use up the others'
+    attempts."""
     now, count = [1e9], limits.MAX_TRIES + 5
     with Inbox(path, store_payloads=True, clock=lambda: now[0]) as inbox:
         flusher = AckFlusher(inbox)
@@ -910,8 +915,11 @@ def test_a_refused_process_does_not_migrate_the_tables(path: Path) -> None:
 
 
 class ExactlyOnce(RuleBasedStateMachine):
-    """A broker that gives out again whatever it has not been told of; receivers that share an
-    Inbox and die at any moment. Each effect is there exactly once, and none is missing."""
+    """Checks that each effect happens exactly once.
+
+    The broker redelivers every unacked message, and the receivers share an Inbox and crash at any
+    moment.
+    """
 
     @initialize(stored=st.booleans(), folder=st.just(None))
     def begin(self, stored: bool, folder: None) -> None:
@@ -937,7 +945,7 @@ class ExactlyOnce(RuleBasedStateMachine):
     @precondition(lambda self: self.waiting)
     @rule(data=st.data())
     def deliver(self, data: st.DataObject) -> None:
-        """Some of what the broker has, though others may have it unacked."""
+        """Deliver a waiting batch, even if another receiver has it unacked."""
         number = data.draw(st.sampled_from(sorted(self.waiting)))
         live = self.waiting[number]
         came = arrival(number, 5 if live > 15 else live.bit_length(), live=live)
@@ -987,7 +995,7 @@ class ExactlyOnce(RuleBasedStateMachine):
 
     @rule()
     def crash(self) -> None:
-        """Nothing of what was not committed or told is left."""
+        """Lose all uncommitted work and unsent acks."""
         self.open()
 
     def teardown(self) -> None:
@@ -1022,7 +1030,7 @@ TestExactlyOnce = ExactlyOnce.TestCase
 def test_inbox_files_are_private_from_their_creation(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Whoever opened it in a moment when it was open to all could read on for ever."""
+    """A user who opened the file while it was readable could keep reading after a later chmod."""
     path = tmp_path / "inbox.db"
     modes: list[int] = []
     real = sqlite3.connect

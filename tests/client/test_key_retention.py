@@ -271,7 +271,7 @@ async def test_the_keys_from_before_the_schedule_and_a_former_seed_go_too(
 async def test_a_recent_message_that_keeps_the_first_key_raises_the_alert(
     scene: Scene, caplog: Logs
 ) -> None:
-    """That key gives all derived keys, also those that are deleted."""
+    """All later keys can be derived from the first key, even those that were deleted."""
     await scene.run_on(29)
     await scene.send()
     async with scene.client("bob") as bob:

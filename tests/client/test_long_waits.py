@@ -68,7 +68,8 @@ async def test_a_clock_that_jumps_sends_nothing_to_the_dead_letters(
     tmp_path: Path,
     off_ms: int,
 ) -> None:
-    """An hour back, and what was just made is of the future; an hour ahead, and it has expired."""
+    """A new batch looks postdated if the clock jumps an hour back, and expired if it jumps
+    ahead."""
     await alice.sender("bob", ttl=600).send(b"x")
     with monkeypatch.context() as patch, Inbox(tmp_path / "inbox.db") as inbox:
         for module in ("receiving.opening.unseal", "connection.broker_connection"):
@@ -114,7 +115,7 @@ async def test_a_full_disk_costs_no_delivery_attempts(
 async def test_a_clock_that_jumps_loses_nothing_from_an_outbox(
     monkeypatch: pytest.MonkeyPatch, alice: Client, bob: Client, tmp_path: Path
 ) -> None:
-    """What is sealed with a date of the future, the broker refuses for good."""
+    """The broker would permanently refuse a batch that was sealed with a future date."""
     monkeypatch.setattr("ciphermq.client.outbox.relay.relay.OUTBOX_HOLD", 0.05)
     await alice.sender("bob").send(b"while they agree")
     with Outbox(tmp_path / "outbox.db") as outbox:

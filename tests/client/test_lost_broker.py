@@ -168,7 +168,7 @@ async def test_no_other_client_takes_a_name(
     bob = await join("bob")
     await bob.declare_queue("jobs")
     await bob.delete_queue("jobs")
-    await mallory.declare_queue("jobs")  # it has come back, and was given up
+    await mallory.declare_queue("jobs")  # its owner has returned and deleted the queue
 
 
 @one_engine

@@ -35,7 +35,7 @@ Answer = Callable[[FrameConnection, Frame], None]
 
 
 class Odd:
-    """A broker whose every word is the test's."""
+    """A broker whose every answer is scripted by the test."""
 
     def __init__(self, deployment: Deployment) -> None:
         self.answer: Answer = lambda _link, _frame: None
@@ -320,7 +320,7 @@ async def test_bytes_that_are_no_batch_go_to_the_dead_letters(deployment: Deploy
     assert found[0].bitmap == b""
 
 
-# --- ones that want this machine's memory ---------------------------------------------------------
+# --- brokers that try to exhaust the client's memory ----------------------------------------------
 
 
 @pytest.mark.parametrize("result", [1 << 40, [0] * 9, "text", None], ids=repr)

@@ -181,7 +181,7 @@ async def test_a_sources_position_is_stored_with_its_messages(path: Path) -> Non
 
 
 def test_a_message_that_an_older_broker_refuses_is_not_promised(path: Path) -> None:
-    """It would hold up those behind it, for good."""
+    """Such a message would block all later messages for ever."""
     with Outbox(path) as outbox:
         most = limits.COMMON_PLAINTEXT - 3 - 16  # less a batch's and a message's framing
         outbox.add(bytes(most), to="bob")
@@ -294,7 +294,7 @@ async def test_an_outbox_whose_receiver_is_unknown_is_not_drained(
 ) -> None:
     monkeypatch.setattr(
         "ciphermq.client.outbox.relay.relay.OUTBOX_HOLD", 0.05
-    )  # it ends several times meanwhile
+    )  # so that the hold expires several times during the test
     with Outbox(path) as outbox:
         async with alice.relay(outbox) as relay:
             outbox.add(b"x", to="carol")
@@ -369,7 +369,8 @@ async def test_a_refused_sealed_batch_is_retried(
 async def test_a_batch_returned_while_the_next_is_loaded_goes_first(
     monkeypatch: pytest.MonkeyPatch, alice: Client, bob: Client, path: Path
 ) -> None:
-    """Else the next one's bytes would go in its name, and it would count as confirmed."""
+    """Otherwise the next batch would be sent in its place, and the first would count as
+    confirmed."""
     monkeypatch.setattr("ciphermq.client.outbox.relay.relay.OUTBOX_HOLD", 0.1)
     payloads = [b"first" * 80_000, b"second" * 80_000]
     mended = threading.Event()

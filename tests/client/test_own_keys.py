@@ -58,7 +58,7 @@ def test_a_record_is_of_the_current_key(keys: SealingKeys) -> None:
 
 
 def test_a_record_is_used_until_a_new_one_lasts_much_longer(keys: SealingKeys) -> None:
-    """So whoever goes offline can be sent to for nearly as long as a record may last."""
+    """So a receiver that goes offline stays reachable for nearly a record's whole lifetime."""
     first = record(keys)
     assert record(keys, NOW_MS + RENEWAL_MS) == first
     assert record(reopened(keys), NOW_MS + RENEWAL_MS) == first

@@ -184,7 +184,7 @@ threading.Thread(target=work).start()
 
 
 def test_a_client_can_be_closed_at_interpreter_exit(run: Run) -> None:
-    """By `atexit`, by the garbage collector, or never."""
+    """The clients are closed by `atexit`, by the garbage collector, or never."""
     assert (
         run("""
 class Owner:
@@ -241,7 +241,7 @@ asyncio.run(client.close())
 
 
 def test_a_client_imports_no_needless_package(run: Run) -> None:
-    """The first `connect` waits for it."""
+    """Every import delays the first `connect`."""
     assert (
         run("""
 needless = {

@@ -55,7 +55,7 @@ def test_batches_are_numbered_from_one_and_limited_by_the_smaller_of_both_sides(
 
 
 class Stream:
-    """A sender's own, which ends with it."""
+    """A stream that belongs to one sender, and ends with that sender."""
 
 
 @pytest.mark.parametrize("end", ["waiting", "in flight", "refused", "cut"])

@@ -162,7 +162,7 @@ async def test_a_named_queue_or_a_group_owes_only_one_receipt(
 async def test_a_receipt_follows_the_commit(
     alice: Client, bob: Client, tmp_path: Path, store_payloads: bool
 ) -> None:
-    """A message that is only received, or whose transaction fails, gets none."""
+    """A message that is only received, or whose transaction fails, gets no receipt."""
     outbox = Outbox(tmp_path / "outbox.db", identity=alice.identity, receipts=NEVER_AGAIN)
     sent = [outbox.add(each, to="bob") or "" for each in (b"held", b"undone", b"committed")]
     with outbox, Inbox(tmp_path / "inbox.db", store_payloads=store_payloads) as inbox:

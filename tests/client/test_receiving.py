@@ -264,7 +264,7 @@ async def test_an_idle_receiver_flushes_its_acks(
         for message in held[:3]:
             assert message is not None
             message.ack()
-        # One of its batch is still open: the timer tells of the rest.
+        # The batch is not fully settled, so only the timer can flush these acks.
         await broker.reaches("bob", 0, 2)
 
 

@@ -366,7 +366,7 @@ async def test_an_interrupted_program_does_not_wait_for_confirmations(
 async def test_a_client_keeps_working_after_all_tasks_are_cancelled(
     broker: Broker, alice: Client, bob: Client
 ) -> None:
-    """As many do on a signal, and then say goodbye: with what is left the client goes on."""
+    """Many programs cancel all tasks on a signal, and then send a last message."""
     sender = alice.sender("bob")
     receiver = bob.receiver(timeout=20)
     await sender.send(b"before")

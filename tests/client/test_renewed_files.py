@@ -153,7 +153,7 @@ async def test_a_renewed_certificate_is_presented_at_the_next_connection(
 async def test_a_client_renewed_before_its_revocation_goes_on(
     deployment: Deployment, zmq: bool
 ) -> None:
-    """Nobody is restarted; but what the old one has signed is not believed any more."""
+    """No process restarts, but batches signed with the revoked certificate are refused."""
     tls = {"reload_seconds": 0.05}
     async with running_broker(deployment, zmq=zmq, tls=tls) as broker:
         url = broker.zmq_url if zmq else broker.url
@@ -172,7 +172,7 @@ async def test_a_client_renewed_before_its_revocation_goes_on(
                 await until_connected(alice, 2)
                 await sender.send(b"1")
             assert alice.identity.certificate == made
-            # It could be a thief's, dated as he likes.
+            # A batch with the old certificate could be a thief's, who can choose any date.
             await bob._context.crls.fetch()
             assert await said(bob, 1) == [b"1"]
             await broker.until(lambda there: there.queue("dead.bob") == (1, 0))
@@ -190,7 +190,7 @@ async def test_a_revoked_client_retries_and_reports_why(deployment: Deployment) 
         async with asyncio.timeout(60):
             while "revoked" not in alice._context.connection.describe() or alice.connected:
                 await asyncio.sleep(0.01)
-        # And comes back by herself once she has another.
+        # Alice reconnects by herself once she has a new certificate.
         path = deployment.identity("alice")
         enrol.renew_with_new_key(
             path, authority=deployment.authority, now_ms=now_ms(), passphrase=None

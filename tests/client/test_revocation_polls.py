@@ -49,7 +49,7 @@ def answers(is_old, monkeypatch):
 
 
 async def next_crl_requests(answers):
-    """Those that follow the next poll, which also ends a fetch that is under way."""
+    """Return the CRL requests after the next poll, which also ends any fetch in flight."""
     answers.clear()
     await until_async(lambda: sum("only_new" in each[1] for each in answers) > 3)
     return [each for each in answers if each[0] is CrlGet][-3:]

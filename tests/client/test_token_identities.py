@@ -97,7 +97,8 @@ def spent(hsm: SoftHsm, before: dict[str, int]) -> dict[str, int]:
 async def test_a_batch_costs_one_call_and_a_message_none(
     deployment: Deployment, broker: Broker, join: Join, hsm: SoftHsm, alice: Client
 ) -> None:
-    """Senders need know nothing: alice's are as ever."""
+    """A sender needs no settings for the receiver's token, so Alice's identity is an ordinary
+    one."""
     path = add(deployment, "carol", TokenPlan(token=hsm.token()))
     settings = IdentitySettings.read(path)
     assert (settings.custody, settings.suite) == ("pkcs11", "P256")
@@ -229,7 +230,7 @@ async def test_the_wait_for_a_token_does_not_spin(
     alice: Client,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """When what waited went with its connection, there is nothing to look at again and again."""
+    """If the waiting messages were lost with their connection, the receiver must not busy-loop."""
     monkeypatch.setattr(limits, "TOKEN_POLL", 0.02)
     add(deployment, "carol", TokenPlan(token=hsm.token()))
     carol = await join("carol")
@@ -262,7 +263,7 @@ async def test_a_receiver_goes_on_after_its_softhsm_token_is_removed_and_put_bac
     alice: Client,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """No layer of ours between: SoftHSM itself misses it."""
+    """No fault is injected: SoftHSM itself finds that the token is missing."""
     monkeypatch.setattr(limits, "TOKEN_POLL", 0.02)
     add(deployment, "carol", TokenPlan(token=hsm.token()))
     carol = await join("carol")
@@ -479,7 +480,7 @@ def test_a_request_is_signed_on_the_token(
     assert loaded.key_record(now_ms())
     about = view.describe(path, now_ms())
     assert about["token"]["keeps"] == ["sealing", "signing"]
-    # Again, for the same two keys, when they end.
+    # A renewal requests certificates for the same two keys.
     again = enrol.request_again(path, "mine")
     answer = signed(deployment, again)
     enrol.install_certificate(bundle.unpack(answer), path, now_ms())
@@ -509,7 +510,7 @@ def test_nobody_puts_a_key_of_his_own_beside_a_genuine_request(
 def test_nobody_gets_a_second_certificate_of_anothers_name(
     tmp_path: Path, deployment: Deployment, hsm: SoftHsm
 ) -> None:
-    """Neither by a pair of requests of his own, nor by one that he wrote another digest into."""
+    """The attacker tries a pair of requests of their own, and a request with a changed digest."""
     authority = deployment.authority
     own, tls = (ec.generate_private_key(ec.SECP256R1()) for _ in range(2))
     pair = enrol.certificate_request("bob", own, tls)
@@ -627,7 +628,7 @@ def test_any_identity_is_wrapped_and_unwrapped(
     assert loaded.certificate.public_key() == key.public_key()
     loaded.key_record(now_ms())
     loaded.ssl_context()
-    tokens.wrap_identity(path, token, wraps, phrase=None)  # ends what was stopped in the middle
+    tokens.wrap_identity(path, token, wraps, phrase=None)  # would finish an interrupted wrapping
     Identity.load(path)
     with pytest.raises(UsageError, match=wraps.hex()):
         tokens.wrap_identity(path, token, token.make_rsa("other", 2048), phrase=None)
@@ -652,7 +653,7 @@ def test_what_was_unwrapped_asks_for_no_pin(
     tokens.wrap_identity(path, token, wraps, phrase=None)
     assert IdentitySettings.read(path).token is not None
     tokens.unwrap_identity(path, token, phrase=None)
-    # One that receives with the token goes on doing so.
+    # An identity whose sealing key is on the token keeps using the token.
     carol = add(deployment, "carol", TokenPlan(token=token))
     tokens.wrap_identity(carol, token, wraps, phrase=None)
     tokens.unwrap_identity(carol, token, phrase=None)
@@ -772,7 +773,7 @@ def test_invalid_token_settings_are_refused_without_showing_a_pin(text: str, sai
 def test_an_export_takes_the_references_along(
     tmp_path: Path, deployment: Deployment, hsm: SoftHsm
 ) -> None:
-    """Who has the token too is the identity, on another machine."""
+    """With the export and the token, the identity works on another machine."""
     path = add(deployment, "carol", TokenPlan(token=hsm.token(), signing=True))
     exported = bundle.unpack(enrol.export(path, "phrase", CHEAP), "phrase")
     moved = tmp_path / "moved"

@@ -266,7 +266,7 @@ class Stream:
         return len(self.sent) - self.in_flight
 
     async def run(self, enough: Callable[[], bool]) -> Client:
-        """Send until there are `enough`, and receive them all; alice."""
+        """Send messages until `enough` is true, receive them all, and return Alice's client."""
         alice, bob = await self._site.join("alice"), await self._site.join("bob")
         async with asyncio.timeout(30):
             while True:
