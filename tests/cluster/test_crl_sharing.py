@@ -395,7 +395,7 @@ async def test_a_crl_is_shared_when_the_database_is_back(fleet: Fleet) -> None:
         with pytest.raises(CatalogError, match=str(fleet.postgres.port)):
             await first.start()
     finally:
-        fleet.postgres.start()  # not in a thread: it would end with that
+        fleet.postgres.start()  # not in a thread: PostgreSQL would end with the thread
     await first.start()
     assert isinstance(await there.ended(), AccessRefused)
     await second.refuses_alice_only()

@@ -1,4 +1,4 @@
-"""The run of faults itself: some faults of it, and what it says."""
+"""Tests the fault runner itself: a few of its faults, and its reports."""
 
 from __future__ import annotations
 

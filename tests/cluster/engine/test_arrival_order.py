@@ -16,7 +16,7 @@ def add(order: ArrivalOrder[int], number: int, sender: str = "ann", *, now: floa
 
 def test_a_batch_that_has_overtaken_others_waits_for_them() -> None:
     order: ArrivalOrder[int] = ArrivalOrder()
-    assert add(order, 7) == [7]  # nobody knows what came before
+    assert add(order, 7) == [7]  # the first batch has no known predecessor
     assert add(order, 10) == add(order, 11) == add(order, 9) == []
     assert add(order, 3, "bob") == [3]
     assert len(order) == 3
@@ -28,7 +28,7 @@ def test_a_batch_that_has_overtaken_others_waits_for_them() -> None:
 def test_the_order_continues_from_the_batches_of_an_earlier_channel() -> None:
     order: ArrivalOrder[int] = ArrivalOrder({"ann 4": "ann", "ann 6": "ann"})
     assert add(order, 9) == add(order, 8) == []
-    assert add(order, 6) == [6]  # somebody works on it, and has done 5
+    assert add(order, 6) == [6]  # a client has 6 in flight, and has finished 5
     assert add(order, 7) == [7, 8, 9]
 
 

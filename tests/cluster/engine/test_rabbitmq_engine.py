@@ -140,7 +140,7 @@ async def test_messages_of_1x_are_known_to_all_servers(
         )
         for each in consumer.got[1:3]:
             await first.ack(consumer, each.tag, None)
-        # As if it was killed: nothing that it wanted to send goes any more.
+        # Simulate a kill: the server sends nothing more, not even its pending frames.
         first._tasks.running = False
         for connection in first._reading, first._writing:
             await connection.close()
@@ -232,7 +232,7 @@ async def test_a_payload_stays_until_all_copies_of_a_dead_letter_are_made(
 async def test_many_returned_batches_keep_their_order(
     vhost: Vhost, topology: PostgresTopology
 ) -> None:
-    """RabbitMQ has lost it when more than 32 came back at the same time."""
+    """RabbitMQ has reordered batches when more than 32 were requeued at the same time."""
     sent = [batch() for _ in range(300)]
     async with running(vhost, topology) as found:
         await found.declare_queue(QueueSpec("q"))
@@ -482,7 +482,7 @@ async def test_a_reader_remembers_what_clients_had_before_a_lost_channel(
 async def test_batches_that_are_sent_again_do_not_wait_for_each_other(
     vhost: Vhost, topology: PostgresTopology, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """None names a later one as the one before it."""
+    """No resent batch names a later batch as its predecessor."""
     monkeypatch.setattr("ciphermq.cluster.engine.deliveries.intake._REORDER_TIMEOUT", 3600.0)
     async with running(vhost, topology) as found:
         found._declarations.on_missing = lambda _: None  # the batches are to find it gone
@@ -565,7 +565,7 @@ async def test_a_connection_that_ends_between_two_frames_is_made_again(
         await publish(found, batch())
         publishing = [asyncio.ensure_future(found.publish(batch())) for _ in range(500)]
         await publishing[0]
-        # So does aiormq itself then.
+        # aiormq closes the connection in this way when the stream ends between two frames.
         await (await found._writing.open()).close(None)
         assert not publishing[-1].done()
         await asyncio.gather(*publishing)

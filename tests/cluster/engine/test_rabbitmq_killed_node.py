@@ -53,7 +53,7 @@ def start_again(nodes: list[RabbitNode]) -> None:
 async def engine(
     nodes: list[RabbitNode], topology: PostgresTopology, monkeypatch: pytest.MonkeyPatch
 ) -> AsyncIterator[RabbitEngine]:
-    """It declares at the first node, which so leads its queues, and reads at the second."""
+    """An engine that declares at the first node, its queues' leader, and reads at the second."""
     where = tuple(("127.0.0.1", node.port) for node in nodes)
     found = RabbitEngine(ClusterOptions(where, user=USER, password=nodes[0].password), topology)
     monkeypatch.setattr(connections.random, "randrange", lambda _: 0)
@@ -109,7 +109,7 @@ async def test_nothing_is_confirmed_without_a_majority_and_nothing_is_lost(
 async def test_what_stopped_receivers_have_comes_again_when_their_node_is_killed(
     engine: RabbitEngine, nodes: list[RabbitNode], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """RabbitMQ forgets it: both what a client still works on, and what is about to go back."""
+    """RabbitMQ forgets both the batches that a client still has and those about to be requeued."""
     sent = {name: [batch(name) for _ in range(5)] for name in ("working", "gone")}
     stopped = {}
     for name, batches in sent.items():

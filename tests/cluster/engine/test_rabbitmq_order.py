@@ -180,7 +180,7 @@ async def lose_channel(engine: RabbitEngine, credit: int) -> tuple[Consumer, Que
 async def test_batches_wait_for_those_that_a_former_consumer_has(
     engine: RabbitEngine, vhost: Vhost, monkeypatch: pytest.MonkeyPatch, count: int
 ) -> None:
-    """With 700, those that wait are all that RabbitMQ gives to the reader."""
+    """With 700, the held-back batches use up the reader's whole prefetch."""
     monkeypatch.setattr(intake, "_REORDER_TIMEOUT", 0.5)
     consumer, reader = await lose_channel(engine, 1000)
     former = await aiormq.connect(vhost.node.url(vhost.name))
@@ -199,7 +199,7 @@ async def test_batches_wait_for_those_that_a_former_consumer_has(
 async def test_a_batch_that_its_client_sends_again_waits_for_the_confirmed_ones(
     engine: RabbitEngine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """So it is when a queue has no majority for longer than a publish may take."""
+    """A client resends when a queue has no majority for longer than the publish timeout."""
     monkeypatch.setattr(intake, "_REORDER_TIMEOUT", 3600.0)
     consumer, reader = await lose_channel(engine, 10)
     take, came = reader._on_message, []

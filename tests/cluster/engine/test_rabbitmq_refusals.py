@@ -167,7 +167,7 @@ async def test_an_alarm_and_a_batch_that_is_too_large_are_reported(
                             lambda: not found._readers.of("q"), "the end of the reader"
                         )
                     first, second = batch(), batch()
-                    for each in first, second:  # the first may be what has RabbitMQ tell of it
+                    for each in first, second:  # RabbitMQ may report the alarm only at a publish
                         with pytest.raises(Unavailable, match="alarm"):
                             await found.publish(each)
                 await publish(found, batch())

@@ -143,7 +143,7 @@ async def test_no_other_client_gets_a_batch_that_is_in_flight(two: TwoEngines, s
 
 
 async def test_another_server_waits_for_the_report_of_a_timeout(two: TwoEngines) -> None:
-    """What comes behind that batch waits, too, and keeps its order."""
+    """Later batches wait behind the timed-out batch, and keep their order."""
     await publish(two.first, batch(count=2))
     slow, delivery = await two.take(two.first)
     _, other = await consume(two.second, client="other")

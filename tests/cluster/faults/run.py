@@ -45,7 +45,7 @@ class Result(msgspec.Struct):
 
     @property
     def faults(self) -> int:
-        """All that there were."""
+        """The total number of faults."""
         return sum(kind.faults for kind in self.kinds.values())
 
     @property

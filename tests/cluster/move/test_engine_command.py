@@ -109,7 +109,7 @@ class StoppedServer:
         self.file = MoveFile(storage.move_path)
 
     def name_a_cluster(self) -> None:
-        """Name one where nothing listens."""
+        """Configure a cluster at a port where nothing listens."""
         port = free_port()
         cluster = f'[engine]\nkind = "rabbitmq"\naddresses = ["127.0.0.1:{port}"]\npassword = "x"\n'
         database = f'\n[database]\nhost = "127.0.0.1"\nport = {port}\npassword = "x"\n'
