@@ -101,7 +101,7 @@ def test_directories_are_private_and_old_ones_stay_as_they_are(tmp_path: Path) -
 
 
 def test_a_directory_that_cannot_be_written_is_reported() -> None:
-    # Not even root makes a file there.
+    # Not even root can create a file in /sys.
     with pytest.raises(IdentityError, match="written"), disk.locked(Path("/sys/x")):
         pass
 

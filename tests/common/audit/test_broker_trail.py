@@ -1,4 +1,4 @@
-"""What a real broker records, what its clients keep of it, and what old ones on either side see."""
+"""A real broker's audit trail, the heads that its clients store, and older peers."""
 
 from __future__ import annotations
 
@@ -221,7 +221,7 @@ def test_a_client_proves_that_the_trail_was_shortened(
 
 
 def test_a_hello_is_readable_with_and_without_an_audit_head() -> None:
-    """A HELLO as it was, and one that has more than is known: both are read."""
+    """A new peer reads a HELLO without a head, and an old peer ignores the unknown member."""
 
     class FormerHello(msgspec.Struct):
         version: int = 2

@@ -217,7 +217,7 @@ def test_a_stored_head_exposes_a_rewritten_trail(
 ) -> None:
     head = files.append(events("one", "two", "three"))
     rewritten(directory, names)
-    assert verify(directory).problems == []  # in itself it is sound
+    assert verify(directory).problems == []  # without a stored head, the chain looks sound
     assert says in verify(directory, [kept(head)]).problems[0]
 
 
@@ -253,8 +253,10 @@ def test_verifying_a_missing_trail_is_an_error(tmp_path: Path) -> None:
 def test_a_url_of_several_servers_can_have_heads_of_several_trails(
     files: TrailFiles, tmp_path: Path
 ) -> None:
-    """They don't tell whose trail it is, so another one replaced nothing. What they say of this
-    trail still counts."""
+    """Such heads don't identify their server, so another trail's head shows no replacement.
+
+    The heads of this trail are still checked.
+    """
     ours, others = files.append(events("one", "two")), TrailHead("1" * 32, 7, "a" * 64)
     both = [kept(ours, "cmq://a,b"), kept(others, "cmq://a,b")]
     found = verify(tmp_path / "audit", both)

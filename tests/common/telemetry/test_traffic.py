@@ -1,4 +1,4 @@
-"""Lines about messages: as others are, however many come and whatever they are called."""
+"""Log lines about messages stay well formed, whatever their number and their ids."""
 
 from __future__ import annotations
 
@@ -85,7 +85,7 @@ async def test_message_events_go_to_the_info_log_in_order(tmp_path: Path) -> Non
 
 
 async def test_message_events_have_the_wording_of_1x(tmp_path: Path) -> None:
-    """The sentences of its document, as far as they are true here."""
+    """The lines use the sentences of the 1.x documentation, as far as those are true here."""
     logs = open_logs(tmp_path)
     logs.message_log.note(message_log.MessagePublished, "m-1", "ann", "my_exchange", "my_key")
     logs.message_log.note(message_log.MessageDelivered, "m-1", "bob", "my_queue")
