@@ -1,7 +1,7 @@
-"""What every test shares: how hard hypothesis looks, ports nobody else has, no writes to nobody.
+"""Shared by all tests: hypothesis profiles, free ports, and a check for writes to lost connections.
 
-`HYPOTHESIS_PROFILE=thorough make test` looks two hundred times as hard, with fresh randomness.
-`make test ARGS=--shuffle` runs the tests in another order, to find those that need theirs.
+`HYPOTHESIS_PROFILE=thorough make test` tries two hundred times as many examples, with fresh
+randomness. `make test ARGS=--shuffle` reorders the tests, to find any that depend on their order.
 """
 
 from __future__ import annotations

@@ -51,7 +51,7 @@ DATABASE_TESTS = (
     "tests/service",
 )
 
-# What meets the interpreter and the dependencies most, and takes a few seconds.
+# The tests that depend most on the interpreter and the dependencies, and take a few seconds.
 SHORT = (
     "tests/crypto/pki",
     "tests/protocol/cmq2/test_cmq2_codec.py",
@@ -193,7 +193,7 @@ def run_on_postgres(*words: str) -> int:
 
 
 def _wait(process: subprocess.Popen[str]) -> str:
-    """What it says until its end. Ctrl-C reaches it too, and it must end what its tests started."""
+    """Return the process's output. After Ctrl-C, keep waiting: pytest must stop what it started."""
     while True:
         try:
             return process.communicate()[0] or ""
