@@ -84,7 +84,7 @@ def forge(record: bytes, **changes: object) -> bytes:
 
 
 def resign(record: bytes, party: Party, **changes: object) -> bytes:
-    """The record with other contents, signed by `party` as if it were so."""
+    """Return the record with changed contents, validly signed by `party`."""
     said = msgspec.structs.replace(keyrecord.parse(record).record, **changes)
     body = keyrecord.encode_body(said)
     signature = party.signer.sign(keyrecord.signed_bytes(body))

@@ -1,4 +1,4 @@
-"""What every custody promises, held to by each: keys in files, keys on a token."""
+"""The conformance suite for key custody, run with keys in files and with keys on a token."""
 
 from __future__ import annotations
 

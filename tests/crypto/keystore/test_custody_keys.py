@@ -109,7 +109,7 @@ def test_we_open_what_the_reference_wraps(suite: Suite) -> None:
     assert unwrap(suite, private, wrapped, INFO) == b"\x24" * 32
 
 
-# --- keys that are none -------------------------------------------------------------------------
+# --- invalid keys -------------------------------------------------------------------------------
 
 
 def test_private_keys_of_the_wrong_size_are_refused() -> None:

@@ -1,4 +1,4 @@
-"""Certificates and keys in other forms than PEM: what they are is said, and what to do."""
+"""For a certificate or key that is not PEM, the error names the format and the remedy."""
 
 from __future__ import annotations
 

@@ -116,7 +116,7 @@ def test_a_thread_does_not_wait_for_itself() -> None:
 
 @pytest.mark.extended
 def test_a_child_finds_the_lock_free() -> None:
-    """Whatever another thread did with it when the child was forked."""
+    """The child gets the lock even if another thread held it at the fork."""
     program = """
         import os, threading
         from ciphermq.crypto.keystore.guarded import Guarded

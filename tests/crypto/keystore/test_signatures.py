@@ -110,7 +110,10 @@ CASES = [
 
 @pytest.mark.parametrize(("point", "test"), CASES)
 def test_verification_agrees_with_the_wycheproof_vectors(point: str, test: dict[str, str]) -> None:
-    """Theirs allow either `s`; ours must be spelt with the lower first."""
+    """The vectors allow either `s`, but we accept only the lower.
+
+    So the test normalises it first.
+    """
     curve = ec.SECP256R1() if len(point) == 130 else ec.SECP384R1()
     key = ec.EllipticCurvePublicKey.from_encoded_point(curve, bytes.fromhex(point))
     signature, message = bytes.fromhex(test["sig"]), bytes.fromhex(test["msg"])

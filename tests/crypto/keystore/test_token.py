@@ -1,4 +1,4 @@
-"""Tokens: found, logged in to, asked; and what else than an answer may come."""
+"""Finding a token, logging in and calling it, and every way in which a call can fail."""
 
 from __future__ import annotations
 
@@ -90,7 +90,7 @@ def test_pkcs11_tool_reads_a_key_of_ours(hsm: SoftHsm, tmp_path: Path) -> None:
     hsm.tool("--read-object", "--type", "pubkey", "--id", made.hex(), "--output-file", der)
     public = serialization.load_der_public_key(der.read_bytes())
     assert public == token.public_key(made)
-    # And it uses it: what it signs is verified with what we read.
+    # The tool can also sign with the key, and our copy of the public key verifies the signature.
     data, signature = tmp_path / "data", tmp_path / "signature"
     data.write_bytes(hashes_of(b"by the other tool"))
     hsm.tool(
@@ -299,7 +299,7 @@ def test_a_locked_token_is_reported(hsm: SoftHsm, faults: Faults) -> None:
 
 
 def test_an_existing_login_is_not_an_error(hsm: SoftHsm, faults: Faults) -> None:
-    """Another part of the program may have logged in: the module is then, for all of it."""
+    """A login applies to the whole process, and another part of the program may have logged in."""
     faults.once("open", exceptions.UserAlreadyLoggedIn())
     with pytest.raises(TokenKeyUnclear):
         hsm.token().public_key(b"\x01")
@@ -344,7 +344,7 @@ def test_a_token_that_is_unplugged_is_unavailable_until_it_returns(
 def test_an_opener_recovers_from_unplugging_at_any_single_call(
     hsm: SoftHsm, faults: Faults
 ) -> None:
-    """Whichever call it happens at: told, or not noticed; and all is well afterwards."""
+    """The operation either reports the missing token or succeeds, and the next operation works."""
     opener = TokenOpener.make(hsm.token())
     faults.calls.clear()
     with hsm_reset(faults):
@@ -386,7 +386,7 @@ def test_a_lookup_retries_after_unplugging_and_then_raises_token_away(
         look(token)
     hsm.make_ec("0a")
     with pytest.raises(TokenAway):
-        token.public_key(b"\x0a")  # there are two, and it can't be told which
+        token.public_key(b"\x0a")  # two keys have this id, and neither can be read
 
 
 def test_a_tokens_refusal_is_raised_without_waiting(hsm: SoftHsm, faults: Faults) -> None:
@@ -412,7 +412,7 @@ def test_a_call_that_hangs_times_out(hsm: SoftHsm, faults: Faults) -> None:
     faults.mend()
     goes_on.set()
     assert opens(opener), "the owner is free again"
-    # The one that hung and the last; fewer where the machine was too slow to begin the first.
+    # Only the hung call and the last call ran. A slow machine may not even have begun the first.
     assert faults.calls["derive_key"] <= before + 2, "what nobody waited for was not begun"
 
 
@@ -505,7 +505,7 @@ def test_a_child_has_an_owner_of_its_own(hsm: SoftHsm) -> None:
 
 
 def test_a_softhsm_token_works_again_after_it_is_removed_and_put_back(hsm: SoftHsm) -> None:
-    """No layer of ours in between: SoftHSM itself misses its token, and finds it again."""
+    """No fault is injected: SoftHSM itself loses its token, and finds it again."""
     opener = TokenOpener.make(hsm.token())
     for _ in range(2):
         assert opens(opener)

@@ -158,7 +158,7 @@ def test_a_module_that_finds_nothing_from_memory_is_loaded_from_its_place(
     monkeypatch.setattr(library, "_shows_slots", lambda _module: False)
     module = library.load(str(hsm.module))
     assert module.so == str(hsm.module)
-    # It is in use now: one that shows nothing is better than none.
+    # The original is in use now, so a second load returns the copy, although that finds no token.
     assert library.load(str(hsm.module)).so != str(hsm.module)
     library.finalise(module)
 

@@ -73,8 +73,8 @@ def test_a_wrapped_secret_opens_with_its_key_alone(hsm: SoftHsm, method: str) ->
         ("wrapped", wrapped.wrapped[:-1] + bytes([wrapped.wrapped[-1] ^ 1])),
     ):
         changed = msgspec.structs.replace(wrapped, **{name: value})
-        # Whatever the token calls it, one sentence: neither a reason to wait for the token, nor
-        # one to tell what of it did not fit.
+        # Every error of the token gives the same message. The caller must neither wait for the
+        # token nor learn which part was wrong.
         with pytest.raises(IdentityError, match=r"the file.*decrypted"):
             changed.open(token, PURPOSE, "the file")
     assert wrapped.open(token, PURPOSE, "the file") == SECRET
@@ -190,7 +190,7 @@ def test_a_refused_pin_is_in_no_traceback(hsm: SoftHsm) -> None:
     for _ in range(2):
         with pytest.raises(PinError) as caught:
             token.private_keys()
-        # As reporters of crashes show it, with all that the frames held.
+        # Crash reporters show a traceback with the local variables of each frame.
         shown = TracebackException.from_exception(caught.value, capture_locals=True)
         own = [frame for frame in shown.stack if "keystore/pkcs11" in frame.filename]
         assert own

@@ -373,7 +373,7 @@ def test_a_crl_counts_for_as_long_as_every_certificate_that_is_out(authority: Au
         made = authority.issue_client(f"c{day}", public_key(), now_ms=NOW_MS + day * DAY_MS)
         end_ms = made.not_valid_after_utc.timestamp() * 1000
         assert authority.revocation_list().next_update_ms >= end_ms
-    # A new one only where the last would have ended sooner.
+    # The CA issues a new CRL only if the last CRL would expire before the certificate.
     assert authority.revocation_list().number == 3
     long = authority.issue_server(
         ["localhost"], public_key(), now_ms=NOW_MS, lifetime=5 * limits.CERTIFICATE_LIFETIME

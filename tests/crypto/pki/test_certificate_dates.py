@@ -27,7 +27,8 @@ def test_a_certificate_is_warned_about_for_thirty_days() -> None:
 
 
 def test_a_one_day_certificate_is_warned_about_in_its_last_hours() -> None:
-    """A program renews it when a third is left: until then there is nothing to say."""
+    """A program renews the certificate when a third of its life is left, so no warning is due
+    yet."""
     certificate = odd.certificate(odd.authority(), start_ms=NOW_MS - DAY_MS, end_ms=NOW_MS)
     hour_ms = DAY_MS // 24
     assert dates.certificate_warning(certificate, "it", NOW_MS - 7 * hour_ms) is None

@@ -128,7 +128,7 @@ def test_random_bytes_are_refused(data: bytes) -> None:
 
 
 def test_a_name_with_an_invalid_string_type_is_refused() -> None:
-    """What `cryptography` raises for it differs by version; a receiver must go on."""
+    """The exception of `cryptography` differs by version, and none of them may stop a receiver."""
     common_name = bytes.fromhex("0603550403")  # its identifier; then comes the type of the text
     assert ALICE.count(common_name + b"\x0c") == 2
     with pytest.raises(UntrustedSender, match="read"):

@@ -82,7 +82,7 @@ def test_the_index_is_only_a_cache(authority: Authority, harm: Callable[[Path], 
 def test_certificates_that_an_older_release_issued_without_the_index_are_found(
     authority: Authority, tmp_path: Path
 ) -> None:
-    """It writes no index."""
+    """An older release writes no index."""
     first = issue(authority, "c0")
     shutil.copytree(authority.path, tmp_path / "older")
     older = Authority.open(tmp_path / "older", None)

@@ -112,7 +112,7 @@ def test_an_adopted_ca_needs_the_file_or_an_unknown_serial(tmp_path: Path) -> No
         with pytest.raises(AuthorityError, match="--unknown"):
             revoke.find(adopted, words)
     assert serials(adopted, f"{bob:x}", unknown=True) == [bob]
-    with pytest.raises(AuthorityError):  # a name is no serial, whatever is let in
+    with pytest.raises(AuthorityError):  # even with `unknown`, a name is not a serial
         revoke.find(adopted, ["bob"], unknown=True)
     adopted.issue_crl(now_ms=NOW_MS, revoke=[bob])
     (row,) = revoke.standing(adopted)
@@ -165,7 +165,7 @@ def test_standing_is_valid_expired_or_revoked(authority: Authority) -> None:
     assert [row.state(NOW_MS + 400 * DAY_MS) for row in rows] == ["expired", "revoked"]
 
 
-# --- what was taken back does not come again ------------------------------------------------------
+# --- a revoked key is not certified again ---------------------------------------------------------
 
 
 def test_a_key_that_was_taken_back_is_certified_no_more(authority: Authority) -> None:

@@ -1,7 +1,7 @@
-"""Each fault has its own error, and of two faults the one that is checked first is told.
+"""Each fault has its own error, and of two faults the one that is checked first is reported.
 
-The order is the design's. It decides whether a batch goes to the dead letters or the receiver
-stops, so it is pinned here by every pair of faults there is.
+The design fixes the order of the checks. That order decides whether a batch goes to the dead
+letters or the receiver stops, so these tests pin it for every pair of faults.
 """
 
 from __future__ import annotations
@@ -216,7 +216,7 @@ def test_without_a_crl_nothing_is_judged(
 def test_the_certificate_was_valid_when_the_batch_was_made(
     authority: MemoryAuthority, bob: Party, verifier: ChainVerifier
 ) -> None:
-    """Made in time, it is good after the certificate has ended; made later, it never is."""
+    """A batch made in time opens after the certificate has expired. A later batch never opens."""
     sender = authority.party("sender", now_ms=NOW_MS - DAY_MS, lifetime=limits.DAY)
     open_at(NOW_MS, NOW_MS + 10 * DAY_MS, sender, bob, verifier)
     open_at(NOW_MS + SKEW_MS, NOW_MS + 10 * DAY_MS, sender, bob, verifier)

@@ -221,7 +221,7 @@ def test_remembered_session_keys_are_short_lived() -> None:
     assert remembered.get(b"a") == b"key a"
     now[0] = 110.0
     assert (remembered.get(b"a"), remembered.get(b"b")) == (None, b"key b")
-    # Not only unseen: gone from memory, also when nobody asks.
+    # An expired key is removed from memory, even if nobody looks it up.
     now[0] = 115.0
     remembered.prune()
     assert len(remembered) == 0
@@ -234,7 +234,7 @@ def test_remembered_session_keys_are_short_lived() -> None:
 def test_a_batch_is_judged_before_any_private_key_is_asked(
     alice: Party, bob: Party, verifier: ChainVerifier
 ) -> None:
-    """So that the one step that may wait for a device can be made elsewhere."""
+    """Unwrapping may wait for a device, so the caller must be able to run that step separately."""
     sealed = seal_for(alice, bob)
     batch = verify_batch(sealed, receiver=bob.name, verifier=verifier, now_ms=NOW_MS)
     remembered = SessionKeys()

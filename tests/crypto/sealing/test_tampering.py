@@ -42,7 +42,7 @@ from support.sealing import BATCH_ID, NOW_MS, Party, Recipe
 
 
 class Parts(NamedTuple):
-    """The parts of a batch, for who takes it apart and puts it together otherwise."""
+    """The parts of a batch, which an attacker can change and reassemble."""
 
     header: bytes
     wraps: bytes
@@ -290,7 +290,7 @@ def test_a_signature_made_for_another_purpose_is_refused(
 def test_another_clients_signature_is_no_senders(
     alice: Party, bob: Party, mallory: Party, verifier: ChainVerifier
 ) -> None:
-    """Mallory signs what says it is from alice, with more and more of it hers."""
+    """Mallory signs a batch in Alice's name, and replaces more of its parts at each step."""
     by_mallory = Recipe(alice, [bob], signer=mallory.signer)
     with pytest.raises(BadSignature):
         open_as(bob, by_mallory.but(chain=alice.signer.chain).make(), verifier)
@@ -343,7 +343,7 @@ def test_a_co_receiver_cannot_change_the_messages(
     forged = AESGCM(body_key).encrypt(
         derivation.BODY_NONCE, Body.of_payloads([b"pay", b"mallory"], NOW_MS).data, bound
     )
-    # The cipher alone would take it: this is what the signature over the body is for.
+    # AES-GCM alone accepts the forged body. That is why the signature covers the body.
     assert AESGCM(body_key).decrypt(derivation.BODY_NONCE, forged, bound)
     with pytest.raises(BadSignature):
         open_as(bob, parts._replace(body=forged).sealed(), verifier)
@@ -407,7 +407,7 @@ def test_a_sender_cannot_show_two_receivers_two_texts(
 def test_a_body_that_is_not_well_formed_is_refused_whole(
     alice: Party, bob: Party, verifier: ChainVerifier, plaintext: bytes, why: str
 ) -> None:
-    """Sealed and signed by its sender all the same."""
+    """The body is refused although its sender has sealed and signed it correctly."""
     recipe = Recipe(alice, [bob], plaintext=plaintext, count=1)
     with pytest.raises(BodyRefused, match=why):
         open_as(bob, recipe.make(), verifier)

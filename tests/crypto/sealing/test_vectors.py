@@ -166,7 +166,8 @@ def test_each_invalid_vector_is_refused_with_its_own_error(batch: Vector) -> Non
 
 
 def test_nearly_every_fault_of_a_batch_has_a_vector() -> None:
-    """All but those that need another clock, a second batch, or what is the receiver's own."""
+    """The exceptions need another clock or a second batch, or depend on the receiver's own
+    state."""
     missing = {"batch", "batch-too-old", "duplicate-conflict", "unknown-key", "onex-not-enabled"}
     missing |= {"payload-incomplete"}  # found when its pieces are put together
     # What a queue of sealed AMQP takes depends on its rule, not on the bytes of a message.
