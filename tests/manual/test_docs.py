@@ -138,7 +138,7 @@ def why_impossible(words: list[str]) -> str | None:
             return f"no command {word!r}"
         command = command.commands[word]
     if "list" in getattr(command, "commands", ()):
-        command = command.commands["list"]  # what such a group does without a word
+        command = command.commands["list"]  # the group's default subcommand
     known = {name for param in command.params for name in (*param.opts, *param.secondary_opts)}
     known |= {"--help", "--version"}
     for word in rest:
