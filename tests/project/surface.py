@@ -36,7 +36,7 @@ Surface = dict[str, Any]
 
 
 def surface() -> Surface:
-    """All of it: names, and below each what it takes."""
+    """Return the whole surface: each name, with the arguments that it takes."""
     return {
         "python": {f"{module}.{name}": _shape(value) for module, name, value in _public()},
         "commands": _commands(),

@@ -344,7 +344,7 @@ def test_the_hsm_benchmark_counts_token_calls(tmp_path: Path) -> None:
     assert all(rate > 0 for rate in found["operations_per_second"].values())
     none, receiver, both = found["results"]
     assert none["token_calls"] == {"receiver": {}, "sender": {}}
-    # One a batch at each end that has its key there, and no other; so none a message.
+    # Each end with its key on the token makes one call for each batch, and none for a message.
     for each, calls in (
         (receiver, {"receiver": {"ecdh": receiver["batches"]}, "sender": {}}),
         (

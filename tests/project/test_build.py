@@ -76,6 +76,6 @@ def compiled_in(wheel: Path) -> set[str]:
 
 
 def test_the_sources_avoid_what_later_headers_break_for_python_3_11() -> None:
-    """Those of 3.12 count no reference in `Py_RETURN_NONE`, and those of 3.13 break `#` formats."""
+    """With the headers of 3.12, `Py_RETURN_NONE` adds no reference. 3.13's break `#` formats."""
     for source in SOURCES:
         assert re.findall(r"Py_RETURN_\w+|[syzuU]#", source.read_text()) == [], source
