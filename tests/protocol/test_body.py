@@ -240,12 +240,12 @@ def test_a_crl_goes_along_and_changes_no_message(many: list[OutgoingMessage], de
     plain, found = decode(body.data), decode(fuller.data)
     assert (plain.revocation_list, found.revocation_list) == (None, der)
     assert list(found) == list(plain)
-    # Kept as it came, and opened again.
+    # The CRL is still there when a stored plaintext is decoded again.
     assert decode(found.plaintext).revocation_list == der
 
 
 def test_to_a_release_that_does_not_know_it_the_crl_is_a_header() -> None:
-    """Its reader of headers, which has not changed, takes these bytes."""
+    """The decoder of headers is the same as in that release, and accepts these bytes."""
     body = Body.of([OutgoingMessage(b"x", {"a": "b"}, "text/plain"), OutgoingMessage(b"y")])
     fuller = body.with_crl(b"list")
     assert fuller is not None

@@ -62,7 +62,7 @@ def feed(role: Role, open_first: bool, data: bytes, cuts: list[int]) -> None:
         machine.receive_data(data[at : at + size])
         seen += machine.events()
         at += size
-    # However it was cut, it comes to the same.
+    # The result must not depend on how the input was split.
     assert seen == whole.events()
     assert str(machine.fault) == str(whole.fault)
     assert machine.fault is None or type(machine.fault) in ALLOWED
