@@ -109,7 +109,7 @@ def test_any_cut_gives_the_same_frames(stream: list[bytes], sizes: list[int]) ->
 def test_the_scanner_counts_what_the_reader_reads(
     stream: list[bytes], sizes: list[int], tail: int
 ) -> None:
-    """Also where the stream is periodic for a while, and wherever it is cut."""
+    """The counts agree even for a partly periodic stream, wherever the stream is split."""
     data = b"".join(stream)
     data = data[: len(data) - tail] if tail < len(data) else data
     parts = in_chunks(data, sizes)
@@ -186,7 +186,8 @@ PATTERNS = {
 
 
 def scanner_that_knows(stream: bytes) -> Scanner:
-    """It has seen enough of such a stream to have an expression for its messages."""
+    """Return a scanner that has seen enough of this stream to compile a pattern for its
+    messages."""
     scanner, buffer = Scanner(LIMIT), bytearray(stream * 2)
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(fast_scan, "_PAYS", 0)
@@ -201,7 +202,7 @@ def scanner_that_knows(stream: bytes) -> Scanner:
 def test_one_wrong_byte_is_found_among_hundreds_of_frames(
     pattern: str, known: bool, data: st.DataObject
 ) -> None:
-    """Every quick way looks at every byte that says where a frame begins and ends."""
+    """Every fast path checks every byte that marks the start or the end of a frame."""
     stream = bytearray(PATTERNS[pattern])
     starts, at = [], 0
     while at < len(stream):

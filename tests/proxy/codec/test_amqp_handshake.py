@@ -47,7 +47,7 @@ def steps(role: AmqpRole, parts: list[bytes]) -> tuple[list[ConnectionMethod], H
 
 
 def in_state(state: HandshakeState) -> Handshake:
-    """A handshake that has come so far."""
+    """Return a handshake that has reached `state`."""
     if state is HandshakeState.CLOSING:
         _, handshake = steps(AmqpRole.BROKER, AS_BROKER[:2])
         handshake.close()
@@ -101,7 +101,10 @@ def test_any_cut_gives_the_same_steps_as_a_client(sizes: list[int], extra: bytes
 def test_each_state_accepts_only_the_methods_in_its_table(
     state: HandshakeState, which: ConnectionMethod
 ) -> None:
-    """What the table has happens; all else is refused with a code and a pattern."""
+    """A method in the table leads to its next state.
+
+    Any other is refused with a code and a text.
+    """
     handshake = in_state(state)
     handshake.feed(spoken(which))
     rule = TABLE.get((state, which))

@@ -51,7 +51,7 @@ anything = st.lists(
 
 @st.composite
 def damaged(draw: st.DrawFn, good: bytes) -> bytes:
-    """Good for a while, then a byte changed, or something else, or nothing more."""
+    """Generate a prefix of `good`, perhaps with a changed byte or followed by other bytes."""
     data = bytearray(good[: draw(st.integers(0, len(good)))])
     if data and draw(st.booleans()):
         data[draw(st.integers(0, len(data) - 1))] = draw(st.integers(0, 255))

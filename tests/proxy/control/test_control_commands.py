@@ -241,7 +241,7 @@ async def test_a_chain_and_a_key_must_fit(
     wrong = f"{key} is not the key of {other}.crt.\n"
     assert await _say(proxy, f"TLS INGRESS CERT_CHAIN_FILE {other}.crt") == wrong
     await _silently(proxy, f"TLS INGRESS CERT_CHAIN_FILE {chain}", "LISTEN START_SECURE 5671")
-    # Both are renewed, one after the other; what is between them is not for new listeners.
+    # Chain and key are renewed one after the other. In between, a new listener is refused.
     await _silently(proxy, f"TLS INGRESS CERT_CHAIN_FILE {other}.crt")
     assert await _say(proxy, "LISTEN START_SECURE 5672") == wrong
     await _silently(proxy, f"TLS INGRESS KEY_FILE {other}.key", "LISTEN START_SECURE 5672")
@@ -553,7 +553,8 @@ async def test_an_unknown_command_is_answered_with_help(proxy: RecordingProxy) -
 async def test_a_wrong_name_is_reported_while_others_keep_changing_the_configuration(
     proxy: RecordingProxy, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Some script changes something at any time, and a wrong name is to be told all the same."""
+    """A command waits for other clients' changes, but not for ever if a script keeps making
+    them."""
     monkeypatch.setattr(limits, "PROXY_CONTROL_TIMEOUT", 0.1)
 
     async def go_on_changing() -> None:

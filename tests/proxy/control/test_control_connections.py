@@ -25,7 +25,7 @@ TIMEOUT = 60.0
 async def _served(
     proxy: RecordingProxy, path: Path, max_wait: float = TIMEOUT
 ) -> AsyncIterator[Callable[[bytes], object]]:
-    """A control socket; what comes back for some bytes, until the end."""
+    """Serve a control socket. Yield a function that sends bytes and returns the whole answer."""
     connection = ControlConnection(proxy, max_wait)
     server = await asyncio.start_unix_server(
         connection.serve,
@@ -48,7 +48,10 @@ async def _served(
 
 @pytest.mark.usefixtures("virtual_time")
 async def test_a_script_is_done_to_its_end(tmp_path: Path) -> None:
-    """As ``socat - UNIX:control < script`` sends it; what fails is said and stops nothing."""
+    """``socat - UNIX:control < script`` sends this.
+
+    A failed line is reported, and the rest runs.
+    """
     script = b"DATACENTER SET dc1\nBACKEND DELETE x\n\nDATACENTER PRINT\nBACKEND ADD b dc1 ::1 1"
     proxy = RecordingProxy()
     async with _served(proxy, tmp_path) as said:
@@ -122,7 +125,7 @@ async def test_a_client_that_does_not_read_is_disconnected(tmp_path: Path) -> No
         reader, writer = await asyncio.open_unix_connection(tmp_path / "control")
         writer.write(b"CONN\n")
         await asyncio.sleep(0.1)
-        # Its answer ends early, and nothing of it is kept for a reader that came too late.
+        # The proxy abandons the answer, and buffers none of it for a client that reads too late.
         await until_async(lambda: len(asyncio.all_tasks()) == 1)
         with contextlib.suppress(ConnectionResetError):
             assert len(await reader.read()) < 2_000_000

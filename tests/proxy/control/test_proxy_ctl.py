@@ -176,7 +176,10 @@ async def test_fifty_concurrent_commands_all_succeed(proxy: RecordingProxy, tmp_
 
 
 def test_ctl_imports_no_module_that_delays_its_start() -> None:
-    """The promise is 100 ms; this is what it rests on, whatever else a machine is doing."""
+    """The program must start in 100 ms.
+
+    Its imports decide that, and don't depend on machine load.
+    """
     script = (
         "import sys; before = set(sys.modules); import ciphermq.proxy.ctl;"
         "print(*sorted(set(sys.modules) - before))"
@@ -209,7 +212,7 @@ def installed(tmp_path: Path) -> Path:
 async def test_the_installed_program_starts_with_next_to_nothing(
     proxy: RecordingProxy, tmp_path: Path, installed: Path
 ) -> None:
-    """A module that the interpreter does not bring along costs as much as all the rest."""
+    """One module that is not built into the interpreter costs as much as the rest of the start."""
     (tmp_path / "elsewhere").symlink_to(installed / OLD)  # without an interpreter beside it
     control = str(tmp_path / "control")
     for program in (installed / NEW, installed / OLD, tmp_path / "elsewhere"):
@@ -232,8 +235,11 @@ async def test_the_installed_program_starts_with_next_to_nothing(
 async def test_the_installed_program_finds_the_rest_for_a_move(
     tmp_path: Path, installed: Path
 ) -> None:
-    """It has started without what is installed: the interpreter starts once more. Another one may
-    lie beside a link to the program, as in ~/.local/bin or /usr/local/bin."""
+    """The program starts without site-packages, so a move restarts the interpreter.
+
+    It must not use another interpreter that lies beside a link to the program, as in ~/.local/bin
+    or /usr/local/bin.
+    """
     (tmp_path / NEW).symlink_to(installed / NEW)
     other = tmp_path / "python3"
     other.write_text("#!/bin/sh\necho another interpreter\n")

@@ -38,7 +38,7 @@ def connected(endpoint: Endpoint, **options: Any) -> Iterator[BlockingConnection
 
 
 def converse(endpoint: Endpoint) -> dict[str, Any]:
-    """A bit of everything; what came of it."""
+    """Use many features of AMQP, and return what the client has seen."""
     seen: dict[str, Any] = {}
     with connected(endpoint) as connection:
         params = connection._impl.params

@@ -36,7 +36,7 @@ def test_an_alarm_is_raised_and_ends(rabbitmq_alone: RabbitMQ) -> None:
 
 
 def test_a_node_answers_several_at_a_time(blue: Node) -> None:
-    """As it must: tests that run beside each other ask one node for what their queues have."""
+    """Parallel tests query the same node for the contents of their queues."""
 
     def ask(caller: int) -> list[str]:
         return [blue.evaluate(f"{caller} + {number}") for number in range(20)]

@@ -103,7 +103,8 @@ async def test_queues_outlast_their_clients_absence_there_and_back(
 
 @pytest.mark.parametrize("way", ["on", "back"])
 async def test_queues_that_expire_between_two_attempts_are_made_again(site: Site, way: str) -> None:
-    """With their bindings and all messages, which an interrupted move has set aside."""
+    """The queues come back with their bindings, and the messages that the first attempt set
+    aside."""
     vhost = site.blue.quoted
     names = ["classic", "quorum"] if way == "on" else ["classic"]
     for name in names:

@@ -21,7 +21,7 @@ pytestmark = pytest.mark.extended
 
 
 async def test_a_refused_guard_leaves_no_unhandled_exception(blue: Node) -> None:
-    """A queue that can't be kept is no fault: nobody is shown a traceback for it."""
+    """A queue that the guard can't keep alive is not a bug, so no traceback may be printed."""
     unseen: list[dict[str, Any]] = []
     asyncio.get_running_loop().set_exception_handler(lambda _, context: unseen.append(context))
     with blue.vhost() as vhost:

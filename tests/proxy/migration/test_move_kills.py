@@ -66,7 +66,7 @@ async def test_a_move_loses_no_message_when_a_node_is_killed(
 async def test_a_move_back_from_a_dead_target_keeps_the_remaining_messages(
     rabbitmq_alone: RabbitMQ, crossing_alone: tuple[Proxy, int], tmp_path: Path
 ) -> None:
-    """What it had is lost with it, and the rest is there, in order."""
+    """The messages that had moved are lost with the target. The others stay, in order."""
     blue, green = rabbitmq_alone.start("blue"), rabbitmq_alone.start("green")
     proxy, port = crossing_alone
     with blue.vhost() as vhost:

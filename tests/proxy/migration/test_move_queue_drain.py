@@ -234,7 +234,8 @@ async def test_a_full_target_stops_and_loses_nothing(old: Vhost, new: Vhost) -> 
 async def test_a_queue_with_more_than_it_takes_is_moved_whole(
     old: Vhost, new: Vhost, kind: str, bound: dict[str, int]
 ) -> None:
-    """What its consumers had when they went came back to it, beyond its bound."""
+    """A queue exceeds its limit when its consumers leave and their unacked messages are
+    requeued."""
     arguments = {"x-overflow": "reject-publish"}
     arguments |= {"x-queue-type": "quorum" if kind == "quorum" else "classic"}
     names = {"capacity": "x-max-length", "capacity_bytes": "x-max-length-bytes"}
@@ -259,7 +260,7 @@ async def test_a_quorum_queues_deliveries_are_not_requeued(old: Vhost, new: Vhos
     queue = MovedQueue("strict", exclusive=False, counts_returns=True)
     try:
         async with links(old, new) as (frm, to):
-            # The target's own user would be believed.
+            # RabbitMQ would accept the user id of the target's own user, so pretend to be another.
             to.address = to.address._replace(user="somebody")
             work = QueueDrain(frm, to, help=ways(old, new))
             await work.prepare()

@@ -60,7 +60,8 @@ async def all_there(site: Site) -> None:
 async def test_a_message_that_is_too_large_for_the_target_holds_nobody_up(
     site: Site, way: str
 ) -> None:
-    """It stays at the source, which is said, until it is taken or the vhost comes back."""
+    """The message is reported, and stays at the source until it can move or the vhost moves
+    back."""
     site.queue("kept", arguments={"x-queue-type": "quorum", "x-delivery-limit": 1})
     connection = await aiormq.connect(site.blue.node.url(site.vhost))
     channel = await connection.channel(publisher_confirms=True)
@@ -91,7 +92,7 @@ async def test_a_message_that_is_too_large_for_the_target_holds_nobody_up(
 
 
 async def test_a_refused_message_with_much_behind_it_holds_nobody_up(site: Site) -> None:
-    """What is on its way then is so much that nothing more is read from the source."""
+    """At the refusal, so much is in flight that the move has stopped reading from the source."""
     site.queue("kept")
     connection = await aiormq.connect(site.blue.node.url(site.vhost))
     channel = await connection.channel(publisher_confirms=True)
@@ -155,7 +156,7 @@ async def test_clients_past_the_proxy_are_found_where_none_are_listed(site: Site
 
 
 async def test_a_queue_that_cannot_be_filled_as_much_is_in_the_plan(site: Site) -> None:
-    """It takes 20 messages, has 35 with its consumers', and drops every requeued one."""
+    """The queue's limit is 20, it has 35 with the unacked ones, and it drops requeued messages."""
     bound = {"x-max-length": 20, "x-overflow": "reject-publish", "x-delivery-limit": 0}
     site.queue("strict", arguments={"x-queue-type": "quorum"} | bound)
     connection = await aiormq.connect(site.blue.node.url(site.vhost))
@@ -209,7 +210,7 @@ async def test_a_queue_that_is_too_full_holds_nobody_up(site: Site) -> None:
 
 
 async def test_over_full_auto_delete_queues_are_moved_whole(site: Site) -> None:
-    """Their bound is in bytes here, and their consumers had a part of them."""
+    """The queues are limited in bytes here, and some of their messages were unacked."""
     bound = {"x-max-length-bytes": 40, "x-overflow": "reject-publish"}
     connection = await aiormq.connect(site.url)
     channel = await connection.channel(publisher_confirms=True)

@@ -184,8 +184,8 @@ async def test_what_was_declared_during_the_move_is_copied_before_the_remap(site
     await process.communicate()
     assert process.returncode == DONE
     made = site.green.counts()
-    # Whether it came before the second copy or after it, it is where its declarer could have used
-    # it: the vhost was still the blue node's.
+    # The late queue may be declared before or after the second copy. Either way its client could
+    # use it, because the vhost was still mapped to the blue node.
     assert made["kept"] == 10
     assert set(made) <= {"kept", "late"}
 
@@ -583,7 +583,7 @@ async def test_a_killed_move_costs_quorum_queues_a_handful_at_most(site: Site, l
 
 @pytest.mark.parametrize("way", ["refused", "back"])
 async def test_clients_that_a_killed_move_has_left_held_go_on(site: Site, way: str) -> None:
-    """It ended before the first message, and the next attempt does not begin."""
+    """The move was killed before its first message, and the next attempt can't start."""
     site.queue("kept")
     await site.fill("kept", 10)
     process = await site.start("--to", "green")
@@ -609,7 +609,7 @@ async def test_clients_that_a_killed_move_has_left_held_go_on(site: Site, way: s
 
 
 async def test_an_interrupted_move_back_resumes_with_the_same_command(site: Site) -> None:
-    """And makes the definitions what they were."""
+    """The move back also restores the original definitions."""
     blue, vhost = site.blue.node, site.blue.quoted
     if not blue.api("GET", "overview")["rabbitmq_version"].startswith("3."):
         pytest.skip("RabbitMQ 4 has no mirrored queues")

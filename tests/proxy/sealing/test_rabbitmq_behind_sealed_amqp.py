@@ -81,7 +81,7 @@ def test_it_cant_read_a_body(company: Company) -> None:
         sent = shop.client(publish(body=b"SECRET" * size) * 4)
         assert sent.count(frames.PUBLISH) >= 4
         assert b"SECRET" not in sent
-    # It closes the channel within a message, so that the rest might pass as it is.
+    # RabbitMQ closes the channel within a message, in the hope that the rest passes unsealed.
     message = publish(body=b"SECRET" * 3000)
     sent = shop.client(message[:5000])
     shop.broker(frames.close(1, 404, "gone"))
@@ -125,7 +125,8 @@ def test_it_cant_learn_more_from_a_refusal_than_its_error_code(company: Company)
 )
 @pytest.mark.parametrize("other", [LOGS, replace(LOGS, receivers=("eve",))], ids=["plain", "eve"])
 def test_it_cant_read_a_reply(company: Company, address: str, other: PublishRule) -> None:
-    """It chooses an address that a rule without receivers matches, or one with an accomplice."""
+    """RabbitMQ picks a reply address that matches a rule without receivers, or with an
+    accomplice."""
     billing = Session(company, "billing", publish=[other, ORDERS])
     assert not body_of(billing.client(publish("", address, b"SECRET")))
     assert reason(billing.to_client()).startswith("403 ")

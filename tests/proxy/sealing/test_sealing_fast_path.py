@@ -1,4 +1,4 @@
-"""Messages that take the short way come out as they do by the ordinary way."""
+"""The fast path gives the same messages as the ordinary path."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ PROPERTIES = [
 
 @pytest.fixture
 def fast_runs(monkeypatch: pytest.MonkeyPatch) -> list[int]:
-    """The bytes handled at each use of the short way."""
+    """Record how many bytes each run of the fast path handles."""
     used: list[int] = []
     for way in (DeliveryFastPath, PublishFastPath):
 
@@ -41,7 +41,7 @@ ACK = frames.method(1, frames.ACK, b"\0" * 9)
 
 
 def ordinary(session: Session) -> Session:
-    """The same, without the short way."""
+    """Disable the session's fast path, and return the session."""
     for stream in (session.sealed.client, session.sealed.broker):
         stream.note_message = lambda like, make: None
     return session
@@ -105,7 +105,8 @@ def test_the_fast_path_delivers_the_same_bytes_as_the_ordinary_path(
 def test_publishes_sealed_on_the_fast_path_open_unchanged(
     company: Company, seed: int, fast_runs: list[int]
 ) -> None:
-    """All of them are opened again, since no two keys or nonces are the same."""
+    """Keys and nonces are random, so the test opens the messages instead of comparing
+    ciphertexts."""
     rng = random.Random(seed)
     shop, billing = Session(company, "shop"), ordinary(Session(company, "billing"))
     billing.consume("billing")
