@@ -137,7 +137,8 @@ class BrokerMachine(RuleBasedStateMachine):
         for name in SPECS:
             self.rig.broker.topology.bind(Binding("all", name))
         self.sync()
-        # Most runs never draw all of what it takes to have something to lose.
+        # Random steps alone would rarely leave messages that a fault could lose, so start with
+        # some.
         self.steady = Connection()
         for v1 in (False, has_foreign_kind()) * 3:
             self.offer("", 1, 0, 1, v1=v1)
@@ -154,7 +155,7 @@ class BrokerMachine(RuleBasedStateMachine):
         v1=V1,
     )
     def publish(self, queue: str, count: int, ttl_s: int, repeat: int, v1: bool) -> None:
-        """Something new, or something again."""
+        """Publish a new batch, or a duplicate."""
         self.offer(queue, count, ttl_s, repeat, v1=v1)
 
     def offer(self, queue: str, count: int, ttl_s: int, repeat: int, *, v1: bool) -> None:
@@ -313,7 +314,7 @@ class BrokerMachine(RuleBasedStateMachine):
     @precondition(lambda self: self.credit)
     @rule(synced=SELDOM.map(lambda seldom: not seldom))
     def deliver(self, synced: bool) -> None:
-        """All that can go out does: oldest first, only to who is willing."""
+        """Deliver all that is ready: oldest first, and only to consumers that can take it."""
         if synced:
             self.sync()
         for held in self.rig.deliveries():
@@ -389,7 +390,7 @@ class BrokerMachine(RuleBasedStateMachine):
         if candidates:
             assert not self.is_isolating(held.owner)
             self.isolated[held.tag] = self.rig.now + 10_000
-        elif shared:  # the first of them, however many
+        elif shared:  # a shared batch is delivered from its start, in a part of any size
             bits &= (1 << held.bits.bit_length()) - 1
         if group.mixed:  # the first, and those with its reason
             bits &= held.bits | bits & -bits
@@ -402,7 +403,7 @@ class BrokerMachine(RuleBasedStateMachine):
         for message in ready:
             message.tag = held.tag
         self.unacked[held.tag] = held
-        if not v1:  # who speaks 1.x is given time without end
+        if not v1:  # deliveries to 1.x consumers never time out
             self.deadlines[held.tag] = self.rig.now + self.model.specs[name].ack_timeout_ms
 
     def is_isolating(self, owner: object) -> bool:
@@ -432,7 +433,7 @@ class BrokerMachine(RuleBasedStateMachine):
         return self.words.setdefault(held.consumer.number, ConsumerProgress())
 
     def settled(self, held: Unacked) -> None:
-        """Some of it was."""
+        """Record that the consumer has settled some of this delivery."""
         if held.consumer is not None:
             words = self.words_of(held)
             words.settled, words.stalled = max(words.settled, held.tag), 0
@@ -479,7 +480,7 @@ class BrokerMachine(RuleBasedStateMachine):
     @precondition(lambda self: self.unacked)
     @rule(data=st.data(), times=st.integers(1, 8))
     def lose_again_and_again(self, data: st.DataObject, times: int) -> None:
-        """A consumer that something in its queue kills."""
+        """Crash a queue's consumer repeatedly, as a poison message would."""
         queue = data.draw(st.sampled_from(sorted(SPECS)))
         for _ in range(times):
             connection = Connection()
@@ -543,7 +544,10 @@ class BrokerMachine(RuleBasedStateMachine):
         self.stepped()
 
     def is_late(self, tag: int) -> bool:
-        """Whether its time is over, which for what waits begins with its consumer's last word."""
+        """Return whether the delivery has timed out.
+
+        A waiting delivery's timeout starts at its consumer's last activity.
+        """
         held = self.unacked[tag]
         if tag not in self.deadlines or not held.bits or self.deadlines[tag] > self.rig.now:
             return False
@@ -554,7 +558,7 @@ class BrokerMachine(RuleBasedStateMachine):
         return self.deadlines[tag] <= self.rig.now
 
     def waits(self, tag: int) -> bool:
-        """Whether its consumer is not known to have come to it."""
+        """Return whether the consumer is not known to have begun this delivery."""
         held = self.unacked[tag]
         if held.consumer is None or tag <= self.words_of(held).settled:
             return False
@@ -638,7 +642,7 @@ class BrokerMachine(RuleBasedStateMachine):
     @precondition(lambda self: self.calm > 10)
     @rule(data=st.data())
     def crash(self, data: st.DataObject) -> None:
-        """What was durable is there; of the rest, any part that ends with a step."""
+        """Restart with all durable records, and any number of the later steps' records."""
         self.calm = 0
         end, model = self.past[data.draw(st.integers(0, len(self.past) - 1))]
         keep = sum(1 for lsn, _, _, _ in self.rig.log.records if lsn <= end)
@@ -678,7 +682,7 @@ class BrokerMachine(RuleBasedStateMachine):
         self.stepped()
 
     def copy_pages(self, next_begins: int) -> None:
-        """There are none here."""
+        """Do nothing, because this machine has no pages."""
 
     def note_copies(self) -> None:
         """Places, as the engine notes them when records become durable."""

@@ -92,7 +92,7 @@ def test_nothing_is_left_when_all_is_acked() -> None:
 
 
 def test_no_timer_is_left_of_what_was_delayed_and_removed() -> None:
-    """A day is long enough for millions of them."""
+    """Millions of stale timers could pile up during a delay of a day."""
     rig = Rig()
     rig.queue()
     rig.consume(credit=10**6)
@@ -105,7 +105,8 @@ def test_no_timer_is_left_of_what_was_delayed_and_removed() -> None:
 
 
 def test_receivers_that_never_come_back_are_forgotten(monkeypatch: pytest.MonkeyPatch) -> None:
-    """However many consumers one says it has, and though all that they had is gone."""
+    """Memory stays bounded, however many consumers a client names, after their messages are
+    gone."""
     monkeypatch.setattr("ciphermq.server.broker.retries.MISSING_DELIVERIES", 100, raising=False)
     rig = Rig()
     rig.queue()

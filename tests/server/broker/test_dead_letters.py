@@ -192,7 +192,7 @@ def test_what_is_unacked_expires_only_when_it_comes_back() -> None:
     connection = Connection()
     (held,) = rig.fetch(connection)
     rig.ack(held, 0)
-    rig.nack(held, 1)  # waits for its back-off: in nobody's hands
+    rig.nack(held, 1)  # during its back-off, the message is not unacked
     rig.advance(1.5)
     assert rig.dead() == [(1, 0b010, "expired")]
     rig.broker.release(connection, rig.now)

@@ -31,7 +31,7 @@ def test_credit_counts_messages_and_a_batch_goes_out_while_there_is_any() -> Non
     consumer, _ = rig.consume(credit=4)
     assert numbers(rig.deliveries()) == [1, 2]  # 2 + 3: over by one, and no further
     rig.broker.add_credit(consumer, 1)
-    assert rig.deliveries() == []  # which only pays for what was over
+    assert rig.deliveries() == []  # this credit only covers the overdraft
     rig.broker.add_credit(consumer, 1)
     assert numbers(rig.deliveries()) == [3]
     rig.broker.add_credit(consumer, 4)
@@ -161,7 +161,7 @@ def test_an_ack_is_idempotent_and_its_own_connections_only() -> None:
     assert rig.log.last_lsn == before  # nothing new to write down
     rig.ack(held)
     rig.ack(held)
-    rig.broker.ack(Connection(), held.tag, None, rig.now)  # settled: nobody's any more
+    rig.broker.ack(Connection(), held.tag, None, rig.now)  # a settled tag has no owner
     with pytest.raises(BadRequest, match=r"\b99\b"):
         rig.broker.ack(connection, 99, None, rig.now)
 
@@ -291,7 +291,7 @@ def test_a_nack_may_choose_its_delay() -> None:
     rig.nack(held, delay=0)
     (held,) = rig.fetch(connection)  # at once
     rig.nack(held, delay=100)
-    assert rig.dead() == [(1, 1, "tries")]  # they were tries all the same
+    assert rig.dead() == [(1, 1, "tries")]  # nacks with a delay count as attempts too
 
 
 def test_a_delay_has_a_bound() -> None:

@@ -241,7 +241,7 @@ def test_compaction_keeps_what_is_known() -> None:
 def test_however_many_work_only_poison_messages_are_dead_lettered(
     workers: int, credit: int, late: bool
 ) -> None:
-    """Workers at random, which two of 300 messages kill."""
+    """Workers run in a random order, and two of the 300 messages crash them."""
     chance = random.Random(5)
     rig = Rig()
     rig.queue(max_tries=5)
@@ -295,7 +295,7 @@ def test_a_receiver_that_comes_back_was_not_killed() -> None:
         _, connection = rig.consume(instance="one", credit=5)
         assert [(held.bits, held.candidates) for held in rig.deliveries()] == [(0b111, False)] * 2
         rig.broker.release(connection, rig.now, lost=True)
-    rig.restart()  # it is said in the journal as well
+    rig.restart()  # the journal has recorded that too
     die(rig)
     rig.consume()
     assert not rig.deliveries()[0].candidates
@@ -438,7 +438,7 @@ def test_a_late_ack_counts_if_the_message_has_not_been_redelivered() -> None:
     (held,) = rig.deliveries()
     rig.advance(1.1)
     assert rig.info().messages_unacked == 0
-    rig.broker.ack(Connection(), held.tag, None, rig.now)  # another's word is none
+    rig.broker.ack(Connection(), held.tag, None, rig.now)  # another connection's ack is ignored
     rig.ack(held, 0)
     assert rig.waiting() == [(1, 0b110), (2, 1)]
     (taken,) = rig.fetch(Connection())

@@ -12,7 +12,7 @@ from ciphermq.server.engine.arrivals import Arrivals
 
 
 class Publishes:
-    """Publishes of clients that are in order only if `gone` is."""
+    """Makes publishes, and records in `gone` the order in which they were let through."""
 
     def __init__(self) -> None:
         self.arrivals = Arrivals()
@@ -69,7 +69,7 @@ async def test_a_refused_publish_is_not_overtaken(monkeypatch: pytest.MonkeyPatc
     first, second = found.publish("a1", "ann", "deep"), found.publish("a2", "ann", "deep")
     await asyncio.gather(first, second)
     found.arrivals.done("deep")
-    # The connection has not been told yet, perhaps.
+    # Ann may not have seen the refusal yet.
     await asyncio.gather(found.publish("a3", "ann", "deep"), found.publish("b1", "bob", "deep"))
     assert found.refused == ["a1", "a2", "a3"]
     assert found.gone == ["b1"]

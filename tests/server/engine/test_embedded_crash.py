@@ -46,7 +46,7 @@ def engine_on(disk: SimDisk, *, paged: bool = False) -> EmbeddedEngine:
 
 @dataclass
 class Promises:
-    """What the engine said, and what it was asked without an answer."""
+    """What the engine has confirmed, and the requests that it has not answered."""
 
     confirmed: set[bytes] = field(default_factory=set)
     sent: dict[bytes, PublishRequest] = field(default_factory=dict)
@@ -89,7 +89,7 @@ async def work(
 
 
 async def check(engine: EmbeddedEngine, disk: SimDisk, promises: Promises) -> None:
-    """What is there now is what was promised."""
+    """Check that the queues hold what the engine has promised."""
     found: dict[str, dict[bytes, int]] = {"q": {}, "dead.q": {}}
     for queue, there in found.items():
         if engine.queue(queue) is None:

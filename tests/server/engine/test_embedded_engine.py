@@ -451,7 +451,7 @@ async def test_a_full_disk_refuses_publishes_and_nothing_else(running: Open) -> 
 
 async def test_space_that_is_back_at_once_lets_nothing_overtake(running: Open) -> None:
     class ShortOnce(MoodyFiles):
-        """Has no space for one write, and has it again as soon as that was said."""
+        """A disk that is full for one write, and has space again right after that error."""
 
         def pwritev(self, fd: int, buffers, offset: int) -> int:  # type: ignore[no-untyped-def]
             if self.full:

@@ -62,7 +62,7 @@ async def start(tmp_path: Path) -> AsyncIterator[Start]:
 
 
 async def fill(engine: EmbeddedEngine, batches: int, queue: str = "q") -> list[PublishRequest]:
-    """Let so many wait."""
+    """Publish this many batches, and return them."""
     sent = [batch(queue, size=100, filler=number % 251) for number in range(batches)]
     for at in range(0, batches, 25):
         await publish(engine, *sent[at : at + 25])
@@ -70,7 +70,7 @@ async def fill(engine: EmbeddedEngine, batches: int, queue: str = "q") -> list[P
 
 
 async def expect(engine: EmbeddedEngine, sent: list[PublishRequest], queue: str = "q") -> None:
-    """Exactly these wait, in this order."""
+    """Check that the queue holds exactly these batches, in this order."""
     info = engine.queue(queue)
     assert info is not None
     assert (info.batches, info.messages_ready) == (len(sent), len(sent))
@@ -87,7 +87,7 @@ def in_memory(engine: EmbeddedEngine) -> int:
 
 
 async def take(engine: EmbeddedEngine, batches: int, queue: str = "q") -> None:
-    """Take so many out of the queue."""
+    """Fetch and ack this many batches."""
     owner = object()
     found = await engine.fetch(queue, client="r", owner=owner, messages=batches)
     assert len(found) == batches
@@ -146,7 +146,7 @@ async def test_a_start_needs_little_memory_too(start: Start, checkpoint: int) ->
 async def test_a_start_that_replays_many_records_writes_a_checkpoint(start: Start) -> None:
     sent = await fill(await start(), 400)
     engine = await start(checkpoint=100)
-    assert engine.stats()["checkpoints"] == 0  # so few are read again as quickly
+    assert engine.stats()["checkpoints"] == 0  # so few records are quick to replay
     engine = await start(checkpoint=10**9)
     (engine._directory / "index" / "checkpoint").unlink()
     engine = await start(checkpoint=20)
@@ -273,7 +273,7 @@ def damages(index: Path) -> dict[str, Callable[[], object]]:
 
 
 def replace_first_segment(journal: Path) -> None:
-    """By one with the same bytes, as a restored backup is."""
+    """Replace the first segment with an identical copy, as restoring a backup does."""
     first = min(journal.glob("segment-*"))
     shutil.copy(first, journal / "copy")
     (journal / "copy").rename(first)
@@ -309,7 +309,7 @@ async def test_a_damaged_journal_is_refused_in_spite_of_a_checkpoint(
 ) -> None:
     engine = await start(checkpoint=100)
     await fill(engine, 400)
-    for _ in range(5):  # a group each: what no group follows is an unfinished end
+    for _ in range(5):  # add groups, since damage in the last group counts as an unfinished end
         await fill(engine, 1)
     await engine.stop()
     segments = sorted((tmp_path / "journal").glob("segment-*"))

@@ -152,7 +152,7 @@ async def test_of_fresh_payloads_the_oldest_go_first(tmp_path: Path) -> None:
 def test_what_is_left_of_a_damaged_batch_is_found_again_however_often_it_was_copied(
     tmp_path: Path,
 ) -> None:
-    """Else it would go, unseen, with the segment that has its last copy."""
+    """Otherwise the batch would vanish unnoticed with the segment that has its last copy."""
     journal = Journal(tmp_path)
     journal.open(lambda *_: None)
     nothing = lambda *_: None  # noqa: E731

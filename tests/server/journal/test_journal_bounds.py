@@ -191,7 +191,7 @@ def test_an_older_log_opens_without_space_for_its_bounds() -> None:
 
 @pytest.mark.parametrize("stopped", [False, True])
 def test_what_an_older_version_has_compacted_is_no_loss(stopped: bool) -> None:
-    """It leaves the file of bounds as it is."""
+    """An older version doesn't update the bounds file."""
     log = Log(stopped=stopped)
     untouched = log.disk.contents()[BOUNDS]
     owner = Owner(log.disk)
@@ -210,7 +210,7 @@ def test_what_an_older_version_has_compacted_is_no_loss(stopped: bool) -> None:
 
 
 def test_what_an_older_version_has_compacted_after_a_kill_needs_a_repair() -> None:
-    """If it began no segment, nothing tells its work from a deletion."""
+    """If the older version began no new segment, its compaction looks like a deletion."""
     log = Log()
     untouched = log.disk.contents()[BOUNDS]
     owner = Owner(log.disk)

@@ -1,4 +1,4 @@
-"""Damage stops a start and is named; an unfinished end is cut and said; nothing is made up."""
+"""Damage stops a start and is named. An unfinished end is cut off and reported."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ from support.journal_harness import DIRECTORY, Log, Owner, found_on, open_log
 
 @pytest.mark.extended
 def test_any_flipped_byte_is_noticed_or_harmless() -> None:
-    """The whole of it: no flipped byte changes what is replayed or read without being said."""
+    """No flipped byte changes what is replayed or read without being reported."""
     log = Log()
     rng = random.Random(1)
     for index, segment in enumerate(log.segments):
@@ -122,7 +122,7 @@ def test_junk_after_the_end_is_cut_and_reported(junk: bytes) -> None:
 
 
 def test_junk_after_the_end_hides_no_damage_of_the_last_payload() -> None:
-    """What stands before junk was synced before the junk was begun: it is not torn, it is bad."""
+    """A payload was synced before the next write began. So it is damaged, and can't be torn."""
     log = Log()
     lsn = log.records[-2][0]
     location = log.located[lsn]

@@ -215,7 +215,7 @@ def test_when_space_is_back_so_is_the_reserve_and_then_payloads() -> None:
 
 
 def test_an_older_ack_refuses_no_payload() -> None:
-    """It was held back while the sender of what was refused has heard of it."""
+    """The ack was still deferred when the sender learnt that its payload was refused."""
     disk = SimDisk(100 * KIB)
     owner = Owner(disk, reserve=40 * KIB)
     owner.hears = False
@@ -231,7 +231,7 @@ def test_an_older_ack_refuses_no_payload() -> None:
 
 
 def test_nothing_overtakes_what_was_refused() -> None:
-    """Space may be back before the sender of what was refused has heard of it."""
+    """The disk may have space again before the sender learns of the refusal."""
     disk = SimDisk(100 * KIB)
     owner = Owner(disk, reserve=40 * KIB)
     owner.hears = False

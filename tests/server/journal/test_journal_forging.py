@@ -55,7 +55,7 @@ def torn_after(payload: bytes) -> None:
         content[start + lost : start + lost + 512] = bytes(len(content[start + lost :][:512]))
         if bytes(content) != disk.contents()[path]:
             assert found_on(found) == before
-    # The header of its group was lost: what the payload holds would stand right behind bad bytes.
+    # If the group's header is lost, the payload's forged groups directly follow invalid bytes.
     group = start - len(b"hostile") - RECORD_SIZE - GROUP_SIZE
     for lost in (8, GROUP_SIZE, start - group):
         found = disk.after_crash("all")

@@ -91,7 +91,7 @@ def test_nothing_confirmed_is_lost_to_sigkill(tmp_path: Path) -> None:
         )
         assert child.stdout is not None
         first = said = int(child.stdout.readline())
-        while said < first + 100:  # enough to tell something
+        while said < first + 100:  # enough records for a meaningful check
             said = int(child.stdout.readline())
         confirmed = max(confirmed, said)
         time.sleep(rng.random() * 0.2)

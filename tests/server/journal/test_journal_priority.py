@@ -99,7 +99,7 @@ def test_waiting_in_vain_becomes_rarer_until_the_writer_moves(
     while clock.now < began + 1:
         clock.now += 0.0001
         priority.yield_to_writer()
-    assert 50 < watched.waits < 80  # every 16 ms at last
+    assert 50 < watched.waits < 80  # the interval grows to 16 ms
     watched.meanwhile = priority.running
     clock.now += 0.1
     priority.yield_to_writer()

@@ -186,7 +186,7 @@ def test_a_crash_at_any_call_of_a_repair_is_made_good_by_the_next() -> None:
                 repair(DIRECTORY, files=disk)
             found = disk.after_crash(random.Random(seed) if seed else "nothing")
             owner, message = open_log(found)
-            if owner is None:  # it says what to do, and that does it
+            if owner is None:  # the error names the repair, which must then succeed
                 assert "ciphermq journal repair" in message
                 repair(DIRECTORY, files=found)
             else:

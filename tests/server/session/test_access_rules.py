@@ -77,7 +77,7 @@ async def test_a_rule_opens_what_it_names_and_nothing_else(start: Callable[..., 
     # Ownership decides for a client without rules.
     with pytest.raises(AccessRefused, match=r"owner.*administrator"):
         await (await rig.client("carol")).ask(Consume, queue="jobs")
-    # Its own inbox stays its own, and so do the dead letters of that.
+    # Bob keeps access to his own inbox and to its dead letters.
     assert await alice.send(batch(to="bob")) == ""
     assert await bob.ask(Fetch, queue="bob") == 1
     await bob.until(lambda: bool(bob.deliveries))
@@ -120,7 +120,7 @@ async def test_a_closed_default_exchange_refuses_clients_without_a_right(
     for sealed in (batch("carol", to="bob"), batch("carol", receivers=("bob",))):
         assert await carol.send(sealed, restart=True) == ""
     assert await carol.send(batch("carol", to="jobs")) == "access-refused"
-    # Nor by way of dead letters, which the broker publishes in its stead.
+    # The broker publishes dead letters on Carol's behalf, so that route is refused too.
     for key in ({}, {"dead_letter_key": "jobs"}):
         with pytest.raises(AccessRefused):
             await carol.ask(Declare, queue={"name": "hers", "dead_letter_exchange": "", **key})
@@ -133,7 +133,7 @@ async def test_a_closed_default_exchange_refuses_clients_without_a_right(
 
 @pytest.fixture
 def own(tmp_path: Path) -> Deployment:
-    """One whose configuration a test may write to."""
+    """A deployment whose configuration the test may change."""
     return make_deployment(tmp_path, ["alice", "bob"])
 
 

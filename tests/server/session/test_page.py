@@ -1,4 +1,4 @@
-"""The page for operators over HTTP: who reads, who changes, and what is told."""
+"""The operators' web page: what it shows, who may read it, and who may make changes."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ ANYWHERE = {"address": Address("127.0.0.1", 0)}
 
 
 def page(rig: Rig, **headers: str) -> httpx.AsyncClient:
-    """What the page's script is to the broker."""
+    """Return an HTTP client that stands in for the page's script."""
     where = rig.broker.server.web.where
     assert where is not None
     return http_client(where[1], **headers)
@@ -65,7 +65,7 @@ async def log_in(rig: Rig) -> dict[str, str]:
     return {"CipherMQ-Key": answer.json()["key"]}
 
 
-# --- what is told ---------------------------------------------------------------------------------
+# --- what the page shows --------------------------------------------------------------------------
 
 
 async def test_queues_say_what_holds_them_up(rig: Rig) -> None:
@@ -360,7 +360,7 @@ async def test_the_overview_has_rates_of_the_last_hour(rig: Rig) -> None:
     assert {each["label"]: each["value"] for each in found["figures"]}["connections"] == 2
 
 
-# --- who may --------------------------------------------------------------------------------------
+# --- access ---------------------------------------------------------------------------------------
 
 
 async def test_the_overview_warns_before_the_disk_is_full(

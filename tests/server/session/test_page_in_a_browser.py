@@ -251,7 +251,7 @@ def test_the_page_fits_a_phone_has_two_themes_and_needs_no_mouse(
 
 
 def test_another_sites_page_gets_nothing(window: Browser, broker: Broker) -> None:
-    """The site's name leads to 127.0.0.1: to the browser it is one with the broker's page."""
+    """With DNS rebinding, a site's name resolves to 127.0.0.1 and shares the page's origin."""
     window.open(address(broker, "site.example"))
     assert "http.hosts" in window.text
     fetched = "fetch('/view/queues').then(answer => answer.status)"

@@ -122,7 +122,7 @@ async def test_a_revoked_clients_last_frames_are_ignored(
     bob = await rig.registered("bob")
 
     class Last(Client):
-        """Says something more before it closes its side."""
+        """A client that publishes once more after the broker's CLOSE."""
 
         def on_frame(self, frame: Frame) -> None:
             if isinstance(frame, Close):
@@ -144,7 +144,7 @@ async def test_a_revoked_clients_last_frames_are_ignored(
 async def test_a_handshake_that_began_before_the_revocation_is_refused(
     start: Start, deployment: Deployment, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """TLS finds nothing wrong with it: its context is the former one."""
+    """The handshake still uses the old TLS context, so TLS itself accepts the certificate."""
     rig = await start(tls=SOON)
     incoming, outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
     context = deployment.load("alice").ssl_context()
@@ -373,7 +373,7 @@ async def test_revocation_works_despite_another_bad_file(
     expired_certificate(deployment)
     deployment.revoke("alice")
     assert isinstance(await alice.ended(), AccessRefused)
-    # The context of TLS is still the former one, which knows nothing of it.
+    # The old TLS context lacks the new CRL, so the broker itself must refuse Alice.
     with pytest.raises(AccessRefused, match="revoked"):
         await rig.client("alice")
     assert await bob.ask(Ping) is None
@@ -387,7 +387,7 @@ async def test_revocation_works_despite_another_bad_file(
 async def test_refused_files_are_retried(
     start: Start, deployment: Deployment, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Time, permissions, a disk that comes back: nothing is replaced then."""
+    """Files can become usable without changing: time passes, or permissions or a disk are fixed."""
     later = 0
     rig = await start(tls=SOON)
     monkeypatch.setattr(rig.broker.server._tls, "_now_ms", lambda: now_ms() + later)

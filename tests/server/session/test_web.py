@@ -197,7 +197,7 @@ async def test_a_full_disk_is_not_ready(start: Callable, monkeypatch: pytest.Mon
     rig: Rig = await start(http=ANYWHERE)
     disk = rig.broker.engine.disk()
     assert not disk.full
-    # As if all but what is free were the reserve that must be kept back again.
+    # Pretend that the journal needs more space for its reserve than is free.
     monkeypatch.setattr(
         type(rig.broker.engine._store.journal), "space_needed", property(lambda _: disk.size)
     )
