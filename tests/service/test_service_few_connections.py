@@ -23,7 +23,7 @@ from support.waiting import until, until_async
 
 pytestmark = pytest.mark.extended
 
-# The reference has these figures.
+# The reference documents these numbers of connections.
 KEPT = 2
 LEAST = 3
 BESIDE_CALLS = 4

@@ -125,7 +125,7 @@ def test_waking_takes_no_further_connection(pool, database, sleeping, broker):
         with second.transaction() as db:
             second.send(db, b"x", to="billing")
         arrives(broker, "billing")
-        until(lambda: len(database.rows(those)) == 1)  # that of `applications`
+        until(lambda: len(database.rows(those)) == 1)  # the connection of `applications`
 
 
 @pytest.mark.parametrize("key", [None, "a"])
