@@ -62,7 +62,7 @@ def a_confirmed_message_is_not_lost(ledger: Ledger) -> Iterator[str]:
 
 @with_any_broker
 def each_effect_happens_once_with_an_inbox(ledger: Ledger) -> Iterator[str]:
-    """That holds for each Inbox and queue, whatever the broker does."""
+    """An effect happens once for each Inbox and queue, whatever the broker does."""
     counts = Counter(
         (sent.number, each.receiver, each.queue)
         for sent, each in arrivals(ledger, each_effect_happens_once_with_an_inbox)
@@ -126,7 +126,7 @@ def a_returned_batch_is_in_no_queue(ledger: Ledger) -> Iterator[str]:
 
 @with_any_broker
 def drain_returns_once_all_is_confirmed(ledger: Ledger) -> Iterator[str]:
-    """So does `Relay.drained`. A program may end then."""
+    """After `drain` or `Relay.drained` returns, the Outbox is empty and a program may exit."""
     for count in ledger.left_in_outbox:
         yield f"it returned with {count} messages in the Outbox"
 

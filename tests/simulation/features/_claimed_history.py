@@ -156,8 +156,9 @@ def calls_keep_the_order_of_their_key_unless_a_claim_is_lost(ledger: Ledger) -> 
 
 @with_an_honest_broker
 def a_claimed_message_is_done_or_rejected_in_the_end(ledger: Ledger) -> Iterator[str]:
-    """It is done only if a call has returned. It is rejected only after all its attempts, of which
-    a copy that meets a claim uses none.
+    """A message is done only if a call has returned, and rejected only after all its attempts.
+
+    A copy that meets a claim uses no attempt.
     """
     history = ledger.record(ClaimedHistory)
     # An attempt is counted before the function begins. So each death or outage can use one up.

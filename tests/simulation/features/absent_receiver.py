@@ -116,7 +116,7 @@ class ReturningReceiver(Application):
 
 @with_an_honest_broker
 def a_message_outlasts_its_receivers_absence(ledger: Ledger) -> Iterator[str]:
-    """It has its effect once, under the id that `add` has returned, however often it has failed."""
+    """A message has one effect, under the id that `add` returned, however often it has failed."""
     record = ledger.record(Absence)
     for message in sorted({*record.added, *record.effects}):
         if (count := record.effects.count(message)) != record.added.count(message):

@@ -36,7 +36,7 @@ class AuditTrailCheck(Feature):
 
 @with_an_honest_broker
 def the_audit_trail_is_sound_after_any_crash(ledger: Ledger) -> Iterator[str]:
-    """Its chain is whole, and it has every entry whose head a client was shown."""
+    """The trail's chain is unbroken, and has every entry whose head a client was shown."""
     yield from ledger.record(AuditProblems).problems
 
 

@@ -89,7 +89,7 @@ class LongBacklog(Feature):
 
 @with_an_honest_broker
 def the_journal_shrinks_once_all_is_acked(ledger: Ledger) -> Iterator[str]:
-    """It takes up to twice the size of the waiting messages, plus two segments."""
+    """The journal takes up to twice the size of the waiting messages, plus two segments."""
     record = ledger.record(JournalSize)
     if record.size > record.allowed:
         yield f"the journal has {record.size} bytes, instead of {record.allowed} at most"

@@ -61,7 +61,7 @@ class TinyBuffers(Feature):
 
 @with_any_broker
 def a_senders_buffer_stays_within_its_limit(ledger: Ledger) -> Iterator[str]:
-    """`post` waits while it is full."""
+    """`post` waits while the buffer is full."""
     for count in ledger.record(Overfilled).counts:
         yield f"it had {count} messages"
 

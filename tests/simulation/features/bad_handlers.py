@@ -225,7 +225,7 @@ def each_call_has_its_own_message_and_context(ledger: Ledger) -> Iterator[str]:
 
 @with_an_honest_broker
 def a_timed_out_handler_is_cancelled_and_commits_nothing(ledger: Ledger) -> Iterator[str]:
-    """That holds even if it ignores its cancellation."""
+    """A timed-out handler commits nothing, even if it ignores its cancellation."""
     for call in ledger.record(Calls).made:
         if call.not_cancelled or (call.timed_out and call.committed):
             yield str(call)
@@ -233,7 +233,7 @@ def a_timed_out_handler_is_cancelled_and_commits_nothing(ledger: Ledger) -> Iter
 
 @with_an_honest_broker
 def a_stopped_or_hung_receiver_takes_no_messages(ledger: Ledger) -> Iterator[str]:
-    """It starts no handler, and has requeued the unstarted messages."""
+    """Such a receiver starts no handler, and has requeued the unstarted messages."""
     yield from ledger.record(Calls).hoarded
     yield from (str(call) for call in ledger.record(Calls).made if call.after_stop)
 

@@ -79,7 +79,7 @@ def _messages(info: QueueInfo) -> int:
 
 @with_an_honest_broker
 def the_counts_of_a_queue_are_exact(ledger: Ledger) -> Iterator[str]:
-    """They equal what `peek` shows. The bytes include the chunks of large payloads."""
+    """The counts equal what `peek` shows. The bytes include the chunks of large payloads."""
     for info, held in ledger.record(QueueLooks).looks:
         sizes = {(each.sender, each.batch_id): each.size for each in held}
         smallest = 1_000_000 if all(is_honest(each.sender) for each in held) else 0

@@ -158,7 +158,7 @@ def _routed(ledger: Ledger) -> list[Sent]:
 
 @with_an_honest_broker
 def a_message_goes_to_the_queues_whose_bindings_match(ledger: Ledger) -> Iterator[str]:
-    """It goes to no other, and is not confirmed if there is none."""
+    """A message goes to no other queue, and is not confirmed if no binding matches."""
     record, queues = ledger.record(BindingTimes), defaultdict(list)
     for sent, handled in arrivals(ledger):
         queues[sent.number].append(handled.queue)

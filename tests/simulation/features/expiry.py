@@ -103,7 +103,7 @@ class Expiry(Feature):
 
 @with_an_honest_broker
 def an_expired_message_is_never_dropped_silently(ledger: Ledger) -> Iterator[str]:
-    """It is among the dead letters, or in `Outbox.failed`."""
+    """An expired message is among the dead letters, or in `Outbox.failed`."""
     record, missing = ledger.record(Expiries), Counter[str]()
     arrived = {(sent.number, handled.queue) for sent, handled in arrivals(ledger)}
     for number, queue in sorted(
@@ -121,7 +121,7 @@ def an_expired_message_is_never_dropped_silently(ledger: Ledger) -> Iterator[str
 
 @with_an_honest_broker
 def an_expired_message_is_not_delivered(ledger: Ledger) -> Iterator[str]:
-    """The broker dead-letters it."""
+    """The broker dead-letters an expired message."""
     for batch in ledger.record(Expiries).delivered:
         yield f"batch {batch} was delivered after its time to live"
 

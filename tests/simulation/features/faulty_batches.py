@@ -247,7 +247,7 @@ class FaultyBatches(Intrusion):
 
 @with_an_honest_broker
 def a_batch_with_a_fault_goes_to_the_dead_letters(ledger: Ledger) -> Iterator[str]:
-    """It reaches no application, and stops no receiver."""
+    """A faulty batch reaches no application, and stops no receiver."""
     record = ledger.record(FaultyEffects)
     yield from record.stopped
     yield from (f"an application was given {each!r}" for each in record.payloads if _FAULTY in each)

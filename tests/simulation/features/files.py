@@ -237,7 +237,7 @@ class FileWriter(SendingApplication):
 
 @with_any_broker
 def an_identity_outlasts_every_crash(ledger: Ledger) -> Iterator[str]:
-    """After any error and any kill it loads, is valid, and has all its keys."""
+    """After any error and any kill, the identity loads, is valid, and has all its keys."""
     yield from ledger.record(FilesAtTheEnd).unusable
 
 

@@ -208,7 +208,7 @@ class _SecondOwner(Application):
 
 @with_any_broker
 def a_removed_member_cant_open_what_is_sealed_to_the_new_key(ledger: Ledger) -> Iterator[str]:
-    """It has its own keys, and every record and batch that the broker has ever received."""
+    """The removed member has its own keys, and every record and batch that the broker ever got."""
     for holder in ledger.record(GroupAccess).removed:
         for number in sorted(holder.opens(ledger)):
             yield f"{holder.name} opens {ledger.sent[number]}, whose sender had seen the removal"

@@ -165,7 +165,7 @@ class KeyedWorker(Application):
 
 @with_an_honest_broker
 def messages_of_one_key_have_their_effects_in_order(ledger: Ledger) -> Iterator[str]:
-    """That holds through retries, timeouts, and each takeover by the standby."""
+    """The order holds through retries, timeouts, and each takeover by the standby."""
     keys = ledger.record(KeyedCalls).keys
     latest: dict[tuple[str | None, int], int] = {}
     for sent, _ in arrivals(ledger, messages_of_one_key_have_their_effects_in_order):
@@ -185,7 +185,7 @@ FORMER_WORKER: Final = excuse(
 
 @with_an_honest_broker
 def a_key_is_busy_until_its_handler_returns(ledger: Ledger) -> Iterator[str]:
-    """That holds after a timeout and after a lost connection too."""
+    """The key stays busy even after a timeout or a lost connection."""
     for number in ledger.record(KeyedCalls).overlapping:
         yield f"message {number} was started beside another of its key"
 

@@ -66,7 +66,7 @@ class KnownIds(Feature):
         return (frame,)
 
     def _is_second_manifest(self, client: str, batch_id: bytes) -> bool:
-        """The broker confirms that one, and stores nothing: see docs/internals/cmq2.md."""
+        """The broker confirms a second manifest, but stores nothing: see docs/internals/cmq2.md."""
         if not payload.may_be_manifest(number := int.from_bytes(batch_id)):
             return False
         name = client, payload.payload_of_manifest(number)
@@ -82,7 +82,7 @@ class KnownIds(Feature):
 
 @with_an_honest_broker
 def the_broker_remembers_a_batchs_id_through_restarts(ledger: Ledger) -> Iterator[str]:
-    """It does for ten minutes, so that it would not store a batch again that is resent."""
+    """The broker remembers an id for ten minutes, so that it doesn't store a resent batch twice."""
     for batch in ledger.record(ForgottenIds).forgotten:
         yield f"{batch} was confirmed, and is unknown after a start"
 

@@ -116,7 +116,7 @@ class LastingRevocation(Feature):
 
 @with_an_honest_broker
 def what_was_revoked_stays_revoked(ledger: Ledger) -> Iterator[str]:
-    """That holds from the first run of `ca renew` that reaches the broker."""
+    """A revocation holds from the first run of `ca renew` that reaches the broker."""
     for use in ledger.record(RevokedKeyUses).uses:
         yield f"a revoked key {use}"
 

@@ -116,14 +116,14 @@ def _queue(receiver: str) -> str:
 
 @with_an_honest_broker
 def a_client_cant_take_anothers_names_after_a_start_from_nothing(ledger: Ledger) -> Iterator[str]:
-    """That holds for the names in the broker's list."""
+    """The promise covers the names in the broker's list."""
     for name in ledger.record(StoreLosses).taken:
         yield f"{_SQUATTER} has declared {name}"
 
 
 @with_an_honest_broker
 def a_sender_waits_for_a_receiver_that_is_not_back(ledger: Ledger) -> Iterator[str]:
-    """It gets neither `UnknownReceiver` nor `Unroutable` after a start from nothing."""
+    """A sender gets neither `UnknownReceiver` nor `Unroutable` after a start from nothing."""
     yield from ledger.record(StoreLosses).refused
 
 

@@ -245,7 +245,7 @@ class Clerk(InboxReceiver, SendingApplication):
 
     @property
     def crl_number(self) -> int:
-        """The CRL that it has at least."""
+        """The number of the client's CRL, or 0 while there is no client."""
         return self.client.identity.verifier.crl_number if self.client else 0
 
     def unfinished(self) -> str | None:

@@ -116,7 +116,7 @@ class OldDeadLetters(Feature):
 
 @with_an_honest_broker
 def a_key_stays_until_the_hard_limit_while_its_message_waits(ledger: Ledger) -> Iterator[str]:
-    """That holds wherever the message is in its queue, and if the broker doesn't answer."""
+    """The key stays wherever the message is in its queue, and even if the broker doesn't answer."""
     for each in ledger.record(ObservedKeys).observations:
         if each.is_needed and not each.is_kept and each.age_days < _SCHEDULE.limit_days - 1:
             yield f"a waiting message's key is gone at the age of {each.age_days} days"
@@ -124,7 +124,7 @@ def a_key_stays_until_the_hard_limit_while_its_message_waits(ledger: Ledger) -> 
 
 @with_an_honest_broker
 def no_message_keeps_a_key_beyond_its_limit(ledger: Ledger) -> Iterator[str]:
-    """That is the hard limit, or the retention for a message that `senders=` has refused."""
+    """The limit is the hard limit, or the retention for a message that `senders=` has refused."""
     for each in ledger.record(ObservedKeys).observations:
         days = _SCHEDULE.limit_days if each.is_needed else _SCHEDULE.retention_days
         if each.is_kept and each.age_days > days:

@@ -91,7 +91,7 @@ class Purges(Feature):
 
 @with_an_honest_broker
 def a_purge_removes_only_as_many_as_it_says(ledger: Ledger) -> Iterator[str]:
-    """So does the deletion of a queue."""
+    """Neither a purge nor a queue's deletion removes more messages than it reports."""
     record = ledger.record(Purged)
     missing = set(record.candidates) - {sent.number for sent, _ in arrivals(ledger)}
     if len(missing) > record.count and not (ledger.left_over or ledger.errors):

@@ -114,7 +114,7 @@ def every_withheld_message_is_delivered_in_the_end_or_reported(ledger: Ledger) -
 
 @with_any_broker
 def a_message_keeps_its_id_in_every_batch(ledger: Ledger) -> Iterator[str]:
-    """That is the id which `add` has returned."""
+    """Every copy of a message has the id that `add` returned."""
     record = ledger.record(Outcomes)
     for number, message_id in record.seen_ids:
         if record.ids.get(number) != message_id:
@@ -123,7 +123,7 @@ def a_message_keeps_its_id_in_every_batch(ledger: Ledger) -> Iterator[str]:
 
 @with_an_honest_broker
 def no_message_is_reported_without_a_cause(ledger: Ledger) -> Iterator[str]:
-    """Not even if the broker loses all its data."""
+    """Even the loss of all the broker's data is no cause to report a message as failed."""
     record = ledger.record(Outcomes)
     for number, message_id in record.ids.items():
         if message_id in record.reported and number not in record.cancelled:

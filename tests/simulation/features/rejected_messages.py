@@ -129,10 +129,10 @@ class _Program(Application):
         self.has_tables = False
 
     def define(self, service: ciphermq.Service) -> None:
-        """Give it its handler."""
+        """Register the service's handler."""
 
     async def beside(self, service: ciphermq.Service) -> None:
-        """Work while it runs."""
+        """Do the application's own work while the service runs."""
 
     def column(self, query: str) -> list[Any]:
         with closing(sqlite3.connect(self.file)) as db:
@@ -220,7 +220,10 @@ class _Billing(_Program):
 
 @with_an_honest_broker
 def a_rejected_message_survives_the_loss_of_its_dead_letter(ledger: Ledger) -> Iterator[str]:
-    """It takes effect once, and then its payload is deleted. A cancelled one may take effect."""
+    """The message takes effect once, and then its payload is deleted.
+
+    A cancelled message may take effect.
+    """
     record = ledger.record(Bookings)
     if record.effects is None:
         return

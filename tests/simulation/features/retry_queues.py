@@ -91,7 +91,7 @@ class RetryQueues(Feature):
 
 @with_an_honest_broker
 def a_message_in_a_retry_queue_has_its_effect_once(ledger: Ledger) -> Iterator[str]:
-    """Whichever copy comes first: the dead letter, or the one that the Outbox sends again."""
+    """Either copy may come first: the dead letter, or the copy that the Outbox resends."""
     for number, count in ledger.record(RetriedEffects).counts.items():
         if count > 1 or not (count or ledger.left_over):
             yield f"{ledger.sent[number]} went to the retry queue, and had {count} effects"

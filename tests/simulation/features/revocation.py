@@ -190,7 +190,7 @@ def _serial(certificate: bytes) -> int:
 
 @with_any_broker
 def a_sender_that_has_the_crl_seals_nothing_to_stolen_keys(ledger: Ledger) -> Iterator[str]:
-    """That includes every key that a group's record, of any time, gives to the stolen ones."""
+    """The stolen keys include every group key that they can unwrap from any record."""
     for thief in ledger.record(Thefts).thieves:
         for number in sorted(thief.opens(ledger)):
             yield f"the thief of {thief.name}'s keys opens {ledger.sent[number]}"
@@ -198,7 +198,7 @@ def a_sender_that_has_the_crl_seals_nothing_to_stolen_keys(ledger: Ledger) -> It
 
 @with_an_honest_broker
 def the_broker_ends_a_revoked_clients_connections_within_seconds(ledger: Ledger) -> Iterator[str]:
-    """It takes no new ones either."""
+    """The broker also refuses the client's new connections."""
     for name in ledger.record(Thefts).served:
         yield f"the broker has the CRL, and serves the revoked certificate of {name}"
 

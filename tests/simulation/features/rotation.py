@@ -333,7 +333,7 @@ def oldest_opened(ledger: Ledger) -> Iterator[tuple[str, str, float]]:
 
 @with_an_honest_broker
 def stolen_files_open_nothing_older_than_the_retention(ledger: Ledger) -> Iterator[str]:
-    """That holds while no message waits for long. For a group, two retentions add up."""
+    """The promise holds while no message waits for long. For a group, two retentions add up."""
     for machine, receiver, days in oldest_opened(ledger):
         if days > (GROUP_DAYS if "/" in receiver else SCHEDULE.retention_days):
             yield f"the files of {machine} open a batch for {receiver} that is {days:.1f} days old"

@@ -357,7 +357,7 @@ def no_key_stays_stuck_once_the_broker_behaves(ledger: Ledger) -> Iterator[str]:
 
 @with_any_broker
 def the_broker_sees_no_senders_key(ledger: Ledger) -> Iterator[str]:
-    """Nor does it see a key's hash, or the digest that the Outbox stores."""
+    """The broker sees neither a key, nor its hash, nor the digest that the Outbox stores."""
     record = ledger.record(KeyedMessages)
     keys = {key.encode() for key in record.keys.values() if key} | record.digests
     seen = b"".join(ledger.seen_by_broker) if keys else b""

@@ -54,7 +54,7 @@ class ShortDedup(Feature):
 
 @with_an_honest_broker
 def the_broker_forgets_a_batchs_id_after_the_window(ledger: Ledger) -> Iterator[str]:
-    """It does so while it is idle, too."""
+    """An idle broker forgets old ids too."""
     if count := ledger.record(RememberedIds).count:
         yield f"it still has {count} ids"
 

@@ -98,7 +98,7 @@ class Subscriber(ServiceProgram):
 
 @with_an_honest_broker
 def each_subscriber_has_its_events_once_and_in_their_keys_order(ledger: Ledger) -> Iterator[str]:
-    """That includes the events from before its first start."""
+    """A subscriber also gets the events from before its first start."""
     events = ledger.record(TopicEvents)
     for name, sent in events.sent.items():
         if _by_key(events.handled[name]) != _by_key(sent):

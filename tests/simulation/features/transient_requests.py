@@ -95,7 +95,7 @@ def a_transient_request_is_delivered_once_at_most(ledger: Ledger) -> Iterator[st
 
 @with_an_honest_broker
 def a_transient_request_skips_the_journal(ledger: Ledger) -> Iterator[str]:
-    """So does its reply."""
+    """Neither a transient request nor its reply is written to the journal."""
     if count := ledger.record(TransientBatches).on_disk:
         yield f"{count} transient batches are in the journal"
 

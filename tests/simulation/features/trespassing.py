@@ -347,13 +347,13 @@ def _achieved(ledger: Ledger, promise: Checker) -> Iterator[str]:
 
 @with_an_honest_broker
 def a_client_cant_read_anothers_inbox(ledger: Ledger) -> Iterator[str]:
-    """It can't peek at it, list it, read its chunks, or bind a queue so as to get copies."""
+    """A client can't peek at the inbox, list it, read its chunks, or bind a queue to get copies."""
     return _achieved(ledger, a_client_cant_read_anothers_inbox)
 
 
 @with_an_honest_broker
 def a_client_cant_take_messages_out_of_anothers_inbox(ledger: Ledger) -> Iterator[str]:
-    """It can't consume, fetch from, redrive, declare or update it."""
+    """A client can't consume, fetch from, redrive, declare or update another's inbox."""
     return _achieved(ledger, a_client_cant_take_messages_out_of_anothers_inbox)
 
 
@@ -365,13 +365,14 @@ def a_client_cant_register_a_key_for_another(ledger: Ledger) -> Iterator[str]:
 
 @with_an_honest_broker
 def a_client_cant_publish_in_anothers_name(ledger: Ledger) -> Iterator[str]:
-    """Nor can it publish another's batch again, or to another's exchange or payload."""
+    """A client also can't republish another's batch, or publish to another's exchange or
+    payload."""
     return _achieved(ledger, a_client_cant_publish_in_anothers_name)
 
 
 @with_an_honest_broker
 def a_client_cant_delete_or_purge_what_it_does_not_own(ledger: Ledger) -> Iterator[str]:
-    """Nor can it bind or unbind another's queue."""
+    """A client also can't bind or unbind another's queue."""
     return _achieved(ledger, a_client_cant_delete_or_purge_what_it_does_not_own)
 
 
@@ -389,7 +390,7 @@ def a_client_cant_get_a_message_past_senders(ledger: Ledger) -> Iterator[str]:
 
 @with_an_honest_broker
 def a_client_cant_send_its_dead_letters_into_anothers_queue(ledger: Ledger) -> Iterator[str]:
-    """That holds with `foreign_dead_letters = "refuse"`, which a new deployment has."""
+    """The promise needs `foreign_dead_letters = "refuse"`, which a new deployment has."""
     return _achieved(ledger, a_client_cant_send_its_dead_letters_into_anothers_queue)
 
 

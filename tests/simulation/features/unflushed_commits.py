@@ -111,7 +111,7 @@ def a_receipt_follows_only_a_durable_commit(ledger: Ledger) -> Iterator[str]:
 
 @with_an_honest_broker
 def a_relay_publishes_only_durable_rows(ledger: Ledger) -> Iterator[str]:
-    """That holds also if the application has added them with a commit that is not synced."""
+    """A row is durable when it is published, even if the application's commit was not synced."""
     for number in ledger.record(LostCommits).published:
         yield f"a message of order {number} has had an effect, and its sender has lost the commit"
 

@@ -32,7 +32,7 @@ class WeeklyRuns(Fleet):
 
 @with_an_honest_broker
 def a_program_that_runs_every_week_renews_in_time(ledger: Ledger) -> Iterator[str]:
-    """Senders reach it, and its group, all the time."""
+    """Senders can reach the program and its group all the time."""
     yield from ledger.record(WeeklyFailures).failures
 
 

@@ -152,7 +152,7 @@ class Withholding(Tricks):
 
 @with_any_broker
 def a_withheld_message_is_delivered_in_the_end_or_reported(ledger: Ledger) -> Iterator[str]:
-    """Unless it is in its stream's tail: nothing arrives that was sent after its confirmation."""
+    """A stream's tail is exempt: there, nothing sent after the message's confirm ever arrives."""
     reported = ledger.record(Gaps).reported
     for sent, number, together in ledger.record(Withholdings).messages:
         arrived = [each for each, handled in arrivals(ledger) if handled.queue == number[0]]

@@ -51,7 +51,7 @@ class FileObserver(Protocol):
         """Return the errno with which it fails, ENOSPC or EIO, or else 0."""
 
     def after(self, process: Process, operation: FileOperation) -> None:
-        """It has succeeded."""
+        """Observe an operation that has succeeded."""
 
 
 class FaultyFiles:
