@@ -144,7 +144,7 @@ class Stack:
 
     @asynccontextmanager
     async def savepoint(self, db):
-        """The library's own."""
+        """Run the block in a savepoint, made in the library's own way."""
         if self.kind == "sqlite":
             db.execute("SAVEPOINT mine")
             try:

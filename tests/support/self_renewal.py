@@ -21,7 +21,7 @@ DAY_MS = dates.DAY_MS
 
 
 def ago(days: float) -> int:
-    """That time, in milliseconds."""
+    """Return the time so many days ago, in milliseconds."""
     return now_ms() - int(days * DAY_MS)
 
 

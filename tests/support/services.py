@@ -37,7 +37,7 @@ def place(shop: Service, *numbers: int, **where: Any) -> list[str]:
 
 
 def dead_letters(broker: TemporaryBroker) -> list[tuple[str, str]]:
-    """The reason and the detail of each."""
+    """Return the reason and the detail of each of billing's dead letters."""
     with broker.connect_sync("billing") as client:
         count = client.queue_info("dead.billing")["messages_ready"]
         with client.receiver("dead.billing", limit=count) as letters:
