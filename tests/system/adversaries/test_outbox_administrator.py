@@ -42,7 +42,8 @@ async def relayed(alice: Client, stored: AnyOutbox) -> int:
 async def test_cant_read_a_message(
     alice: Client, bob: Client, database: Database, tmp_path: Path
 ) -> None:
-    """Not in PostgreSQL's WAL, which replicas and backups are made of, nor in SQLite's files."""
+    """No plaintext is in SQLite's files, or in PostgreSQL's WAL, which feeds replicas and
+    backups."""
     secret, control = secrets.token_hex(16), secrets.token_hex(16)
     ((first_segment,),) = database.rows("SELECT pg_walfile_name(pg_current_wal_insert_lsn())")
     slot = f"keep_{control}"
@@ -71,7 +72,7 @@ async def test_cant_read_a_message(
 async def test_cant_forge_a_message(
     broker: Broker, alice: Client, bob: Client, mallory: Client, make_outbox: MakeOutbox
 ) -> None:
-    """Not under a key that is sealed to alice's public key and signed with a valid certificate."""
+    """The forged data key is sealed to Alice's public key, and signed with a valid certificate."""
     stored = make_outbox()
     plaintext, secret = Body.of_payloads([b"forged"], 1).data, bytes(32)
     for sender in ("alice", "mallory"):

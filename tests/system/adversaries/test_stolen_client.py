@@ -35,7 +35,7 @@ pytestmark = pytest.mark.extended
 async def test_cant_open_what_was_sealed_to_others(
     broker: Broker, alice: Client, bob: Client, mallory: Client
 ) -> None:
-    """Not even what the stolen client has sent itself."""
+    """The thief can't even open the batches that the stolen client has sent."""
     for sender in (alice, mallory):
         sealed = await intercept(broker, sender, "bob")
         assert not opens(sealed, keys_in(mallory.identity.path))

@@ -40,7 +40,7 @@ class Kill(NamedTuple):
 
 def plan(rng: random.Random, size: int) -> list[Kill]:
     points = sorted(rng.sample(range(1, size * 9 // 10), POINTS))
-    # Each of the three dies about as often; which when is chance.
+    # Each of the three processes is killed about equally often, in a random order.
     victims = ["broker", "sender", "receiver"] * -(-POINTS // 3)
     rng.shuffle(victims)
     return [
@@ -84,7 +84,7 @@ class Run:
         return self.result.stat().st_size if self.result.exists() else 0
 
     def watch(self) -> Iterator[int]:
-        """The size of what has come out, until it is all and the sender says it is done."""
+        """Yield the output's size, until the output is complete and the sender has finished."""
         deadline = time.monotonic() + STALL_TIMEOUT
         size, total = -1, self.source.stat().st_size
         while size < total or self.running["sender"].running:
@@ -151,13 +151,13 @@ def test_a_file_survives_every_kill(seed: int, tmp_path: Path) -> None:
         for size in run.watch():
             while kills and size >= kills[0].at:
                 run.kill(kills.pop(0))
-        # The last receiver may have ended in an outage, with nobody left to start another: the
-        # file was whole already. One that starts now finds the broker there.
+        # The last receiver may have exited during an outage, and was not restarted because the file
+        # was complete. Wait for the broker, so that a new receiver can connect.
         run.running["broker"].wait_for("ciphermq ready on")
         run.restart_if_ended("receiver")
         run.kill_and_restart("receiver")
         stage.wait_until_empty("bob")
-        # One that is just starting again has no handler for SIGTERM yet.
+        # A receiver that is still starting has no handler for SIGTERM yet.
         assert run.running["receiver"].stop() in {0, -signal.SIGTERM}
         assert run.running["broker"].stop() == 0
 

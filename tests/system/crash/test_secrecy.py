@@ -112,7 +112,7 @@ async def test_key_records_on_a_stolen_disk_are_encrypted(stopped: TemporaryDepl
     for path, data in contents(stopped.deployment.server / "data").items():
         assert public[:32] not in data, path
 
-    # It is there, for whoever has the at-rest key, which can be kept on another disk.
+    # The record can be read with the at-rest key, which can be kept on another disk.
     storage = load_server_settings(stopped.deployment.config).storage
     catalog = SqliteCatalog(storage.catalog_path, AtRestKey.load(storage.at_rest_key_path))
     await catalog.start()

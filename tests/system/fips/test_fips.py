@@ -62,7 +62,7 @@ def test_fips_mode_is_refused_without_a_fips_openssl(
 ) -> None:
     ended = run(module, *words, str(tmp_path / "new"), CIPHERMQ_FIPS="1")
     assert ended.returncode not in (0, None)
-    said = ended.stdout + ended.stderr  # the proxy says it where amqpprox would
+    said = ended.stdout + ended.stderr  # the proxy prints to the same stream as amqpprox
     assert all(term in said for term in ("CIPHERMQ_FIPS", "OpenSSL", "cryptography"))
     assert not (tmp_path / "new").exists()
 

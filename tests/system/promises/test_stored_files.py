@@ -36,7 +36,7 @@ pytestmark = [
 
 
 class Deployment:
-    """The stored files in a folder of their own, and today's commands on the clock of then."""
+    """The unpacked archive, on which today's commands run with the clock set to its date."""
 
     def __init__(self, folder: Path, archive: Path) -> None:
         with tarfile.open(archive) as tar:
