@@ -50,7 +50,7 @@ class End:
         self._arrived.set()
 
     async def until(self, done: Callable[[End], Any]) -> None:
-        """Wait until `done` of what has come."""
+        """Wait until `done` is true, checking again whenever something arrives."""
         async with asyncio.timeout(20):
             while not done(self):
                 self._arrived.clear()

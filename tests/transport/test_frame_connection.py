@@ -76,7 +76,7 @@ class RawPeer:
 
 @pytest.fixture
 async def raw_peer(start: Callable[..., Any], certificates: Certificates) -> Any:
-    """A function: a server with some options, its end of a raw peer's connection, the peer."""
+    """A function that starts a server, and returns its end of a new connection and the raw peer."""
     met: list[RawPeer] = []
 
     async def meet(options: LinkOptions = QUICK, *, greet: bool = True) -> Any:
@@ -157,7 +157,7 @@ async def test_a_close_in_order_loses_nothing(server) -> None:
     assert await client.end() is None
     assert await end.end() is None
     assert [type(frame) for frame in end.frames] == [Hello, PublishFrame, Close]
-    client.link.send(PublishFrame(2, False, b""))  # nothing, and no error
+    client.link.send(PublishFrame(2, False, b""))  # ignored, without an error
     client.link.close()
     await client.link.wait_closed()
     assert server.listener.connections == 0
@@ -382,7 +382,7 @@ async def test_a_client_replaces_a_connection_by_its_own_count(server) -> None:
 @pytest.mark.extended
 async def test_dialling_can_be_cancelled(server, certificates: Certificates) -> None:
     async def hold(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        await reader.read()  # greets never
+        await reader.read()  # never sends HELLO
 
     silent = await asyncio.start_server(hold, "127.0.0.1", 0, ssl=certificates.server())
     port = silent.sockets[0].getsockname()[1]

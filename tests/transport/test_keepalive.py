@@ -56,7 +56,7 @@ def test_a_peer_that_owes_answers_has_less_time(watch: Keepalive) -> None:
         error = watch.check(now, hello_received=True, sent=0, unsent=0)
         if error is not None:
             break
-    assert now == 8  # 5.2 s after it began to owe one, not 12 s after its last word
+    assert now == 8  # 5.2 s after an answer became due, not 12 s after the peer's last frame
     assert "5.2 s" in str(error)
     assert asked == [3, 4, 5, 6, 7, 8]
 

@@ -151,7 +151,7 @@ def test_what_comes_before_damage_counts_and_the_damage_is_not_forgotten(
 
 
 def test_a_damaged_record_is_not_taken_for_another_protocol(certificates: Certificates) -> None:
-    """Whichever byte was changed: OpenSSL has reasons for some that it has for plain text, too."""
+    """For some damaged bytes, OpenSSL gives the same reason as for a peer that sends plain text."""
     contexts = certificates.client("alice"), certificates.server()
     for at in (*range(6), -1):
         client, server = pumps(*contexts)
@@ -160,7 +160,7 @@ def test_a_damaged_record_is_not_taken_for_another_protocol(certificates: Certif
         record = bytearray(client.outgoing())
         record[at] ^= 0x81
         server.receive(record)
-        server.receive_eof()  # a length that was changed has it wait for more
+        server.receive_eof()  # after a changed length, OpenSSL would wait for more bytes
         with pytest.raises(ssl.SSLError) as caught:
             server.fill(memoryview(bytearray(100)))
         said = str(explain(caught.value, Role.CLIENT, "there"))

@@ -185,7 +185,7 @@ async def test_a_server_that_only_speaks_tls_1_2_is_refused(start, certificates,
 
 
 async def test_no_session_is_resumed(server, certificates) -> None:
-    """It would skip the certificates, and so a revocation since."""
+    """A resumed session would skip the certificate check, and so miss a later revocation."""
     context = certificates.client("alice")
 
     def connect(session: ssl.SSLSession | None) -> tuple[ssl.SSLSession | None, bool | None]:
@@ -237,7 +237,7 @@ async def test_a_server_without_our_protocol_is_refused(start, certificates) -> 
 
 @pytest.mark.parametrize("sent", [b"", b"GET /health HTTP/1.1\r\n\r\n"])
 async def test_a_port_probe_is_no_error(server, caplog, sent: bytes) -> None:
-    """A load balancer does, every few seconds."""
+    """A load balancer probes the port every few seconds."""
     caplog.set_level("DEBUG", "ciphermq")
     for _ in range(3):
         _, writer = await asyncio.open_connection("127.0.0.1", server.port)
@@ -275,10 +275,10 @@ async def test_a_server_that_speaks_plain_tcp_is_refused(server, certificates) -
 
 async def test_a_peer_that_leaves_during_the_handshake_is_logged(server, refusals) -> None:
     _, writer = await asyncio.open_connection("127.0.0.1", server.port)
-    writer.write(b"\x16\x03\x01")  # of a handshake: without a word it would be a health check
+    writer.write(b"\x16\x03\x01")  # begins a handshake; a silent peer would be a health check
     writer.close()
     await writer.wait_closed()
-    # Whose log would that be? The server's operator has none of a client's.
+    # The server's operator can't read the client's log, so the message must not point there.
     assert "log" not in (await logged(refusals, "ended")).partition("ended")[2]
 
 
