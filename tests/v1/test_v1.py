@@ -208,7 +208,7 @@ def test_equal_ids_have_equal_internal_ids(one: str, other: str) -> None:
 
 
 def test_an_internal_id_never_changes() -> None:
-    # It is in journals: another value would let what was published before be published again.
+    # Journals store this id. If it changed, earlier messages would no longer be deduplicated.
     found = v1_format.internal_id("sender_1-1a2b3c4d-receiver_1")
     assert found.hex() == "0f26b574f9dd8d4c80c5cba8e03d9fbe"
 

@@ -1,4 +1,4 @@
-"""Messages of CipherMQ 1.x among sealed batches, and those who take nothing else."""
+"""Queues with both 1.x messages and sealed batches, and consumers that take only 1.x messages."""
 
 from __future__ import annotations
 

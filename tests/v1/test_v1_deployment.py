@@ -134,7 +134,7 @@ def test_a_clients_certificate_of_1x_is_accepted(deployment: Path, port: int) ->
 def test_the_servers_own_certificate_is_no_clients(
     deployment: Path, port: int, tls: str, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """It names no usage, as no certificate of 1.x does, and would be the client `localhost`."""
+    """Certificates of 1.x name no usage, so the server's could pass for the client `localhost`."""
     caplog.set_level(logging.INFO, logger="ciphermq")
     certs = deployment / "certs"
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)

@@ -54,6 +54,6 @@ async def test_a_1x_program_presents_its_current_certificate(tmp_path: Path) -> 
     assert await presented(peer) == first
     second = put("sender_1")
     assert await presented(peer) == second
-    paths["client_key_path"].unlink()  # being replaced: what it had at the start may still do
+    paths["client_key_path"].unlink()  # while a file is missing, the first certificate is used
     assert await presented(peer) == first
     server.close()

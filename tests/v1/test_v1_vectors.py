@@ -70,7 +70,7 @@ def test_each_valid_vector_opens_to_its_text(vector: Vector) -> None:
 
 @pytest.mark.parametrize("vector", MESSAGES)
 def test_sealing_matches_the_vectors(vector: Vector) -> None:
-    """What would be drawn at random is given."""
+    """The vector supplies the values that would otherwise be random."""
     members = json.loads(vector["json"])
     session_key = bytes.fromhex(vector["session_key"])
     sealed_key = bytes.fromhex(vector["sealed_key"])
@@ -89,7 +89,7 @@ def test_sealing_matches_the_vectors(vector: Vector) -> None:
         sent_time=members.get("sent_time"),
         others={"note": members["note"]} if "note" in members else None,
     )
-    if members.get("tag") == "":  # as some clients say that there is none
+    if members.get("tag") == "":  # some clients send an empty tag instead of none
         del members["tag"]
     assert json.loads(data) == members
 
@@ -166,7 +166,7 @@ def test_what_is_sealed_is_opened(dialect: Dialect, text: bytes) -> None:
         message = v1.parse(data)
         assert (message.tag is not None) == dialect.separate_tag
         assert open_message(message, receiver="b", key=key, dialect=dialect) == text
-    # Nothing of it is used twice.
+    # Two seals of the same text share no random value.
     one, other = map(v1.parse, made)
     assert one.nonce != other.nonce
     assert one.enc_session_key[:43] != other.enc_session_key[:43]

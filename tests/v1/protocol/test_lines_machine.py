@@ -42,7 +42,7 @@ def chunks(data: bytes, sizes: Iterator[int]) -> Iterator[bytes]:
 
 
 def feed(machine: V1Machine, data: bytes) -> None:
-    """Through the other door, as a connection does."""
+    """Feed the machine through `get_buffer` and `buffer_updated`, as a connection does."""
     while data:
         room = machine.get_buffer()
         size = min(len(room), len(data))

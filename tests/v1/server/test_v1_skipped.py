@@ -42,7 +42,7 @@ async def test_a_receiver_that_discards_pushes_gets_its_whole_backlog(
     while len(seen) < 25:
         seen.append(await receiver.message())
         if len(seen) == 10:
-            # What comes meanwhile is thrown away as well.
+            # The receiver also discards new messages that arrive while it waits for the confirm.
             receiver.say(f"ack {seen[-1]}")
             for number in range(5):
                 await sender.publish(f"later-{number}")
@@ -115,7 +115,7 @@ async def test_a_receiver_that_acks_as_it_reads_gets_nothing_twice(
         while not lines or not lines[-1].startswith(f"Message: {each} "):
             lines.append(await receiver.hear())
         receiver.say(f"ack {each}")
-    # It is silent now, and holds ten.
+    # The receiver now stays silent, with ten messages unacked.
     await asyncio.sleep(0.5)
     receiver.say("ping")
     while lines[-1] != "Unknown command":
