@@ -67,7 +67,7 @@ class Machine:
                 assert run(words) == 0
 
     def run(self, program: str) -> str:
-        """What it prints."""
+        """Run a program, and return its output."""
         return self._wait(self.begin(["-c", self.here(program)]))
 
     def here(self, program: str) -> str:
@@ -77,7 +77,7 @@ class Machine:
         return re.sub(r":(5555|5556)\b", lambda found: f":{self.ports[found[1]]}", program)
 
     def begin(self, arguments: list[str]) -> subprocess.Popen[str]:
-        """A process of Python's."""
+        """Start a Python process with these arguments."""
         return subprocess.Popen(
             [sys.executable, *arguments],
             env=self._environment,
@@ -101,7 +101,10 @@ class Machine:
 
     @contextmanager
     def running(self, program: str, port: str = "5555") -> Iterator[None]:
-        """It listens on `port` of the page, and runs until the block ends, and no shorter."""
+        """Run a program that listens on the page's `port`.
+
+        It must not exit before the block ends.
+        """
         process = self.begin(["-c", self.here(program)])
         try:
             deadline = time.monotonic() + SOON
@@ -123,7 +126,7 @@ def machine(tmp_path_factory: pytest.TempPathFactory) -> Machine:
 
 
 def misbehave(machine: Machine) -> None:
-    """What no client may end the service by."""
+    """Act as badly behaved clients, none of which may end the service."""
     tls = client_context(
         identity=machine.directory / "bank" / "identities" / "bob", passphrase="correct horse"
     )
@@ -182,7 +185,7 @@ def _connect_in(page: Path) -> str:
 
 
 def test_the_pages_renewal_disconnects_a_revoked_client(machine: Machine, tmp_path: Path) -> None:
-    """Bob is in, his certificate is taken back, the service renews and ends his session."""
+    """Bob is revoked while connected. The service then renews its context and ends his session."""
     own = Machine(tmp_path)  # the others want Bob
     shutil.copytree(machine.directory, tmp_path, dirs_exist_ok=True)
     home = tmp_path / "bank"

@@ -56,7 +56,7 @@ def listening(router: looped.TlsRouter) -> str:
 
 
 def to_nobody(dealer: looped.TlsDealer) -> None:
-    """What it sends will never go."""
+    """Connect the dealer to an address where nothing listens, so that its messages stay queued."""
     dealer.socket.linger = 0
     dealer.connect(nobody())
 
@@ -75,7 +75,7 @@ async def test_a_sender_that_is_too_fast_lets_other_tasks_run(
     dealer = looped.TlsDealer(client(certificates), server_name="localhost", context=context)
     to_nobody(dealer)
     other = asyncio.create_task(count_iterations())
-    for _ in range(40):  # far less than waits before `send` does
+    for _ in range(40):  # far too little for `send` to wait for capacity
         await dealer.send(bytes(32 * limits.KIB))
     other.cancel()
     dealer.close()
@@ -274,7 +274,7 @@ def test_without_a_loop_no_socket_is_made(
 ) -> None:
     with pytest.raises(RuntimeError, match="no running event loop") as told:
         looped.TlsRouter(server(certificates), context=context)
-    assert not list(context._sockets), told  # which keeps alive what was made
+    assert not list(context._sockets), told  # the exception would keep a new socket alive
 
 
 async def test_a_req_whose_answer_was_lost_asks_again(certificates: Certificates) -> None:

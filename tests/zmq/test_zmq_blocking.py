@@ -78,12 +78,12 @@ class Caller:
         assert not self.busy, "it still waits"
 
 
-# --- who only sends -------------------------------------------------------------------------------
+# --- clients that only send -----------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("more", [0, 20])
 def test_what_waited_when_a_session_ended_goes_in_the_next(router, dealer, more: int) -> None:
-    """With what follows it, and also when nothing does."""
+    """The waiting messages are sent whether or not further messages follow."""
     alice = dealer(bound(router))
     alice.send(b"hello")
     peer, _ = router.recv(timeout=SOON)
@@ -152,7 +152,7 @@ def test_a_pure_sender_retries_a_lost_handshake(
 
 
 def test_a_req_that_has_nothing_to_ask_begins_no_session(dealer) -> None:
-    """It would fail like the one before, and be told to whoever asks next."""
+    """A new handshake would fail like the last one, and the next request would get its error."""
     req = dealer(nobody(), kind=TlsReq, times=Timeouts(handshake=0.2))
     req.send(b"question")
     with pytest.raises(WaitTimeout, match="handshake"):
@@ -197,7 +197,8 @@ def test_a_busy_server_answers_keepalives(router, dealer) -> None:
 
 
 def test_an_overloaded_server_starves_no_client(router, dealer, monkeypatch) -> None:
-    """Who fills his window is not forgotten while others always have something here."""
+    """A client with a full window is still served while other clients always have messages
+    ready."""
     monkeypatch.setattr(zmq_limits, "ZMQ_TICK", 0.01)
     address = bound(router)
     alice, bob = dealer(address), dealer(address, "bob")
@@ -210,7 +211,7 @@ def test_an_overloaded_server_starves_no_client(router, dealer, monkeypatch) -> 
         bob.send(b"x")
         bob.flush()
         until(lambda: router._machine.inbox, "nothing is taken in")
-        while True:  # all that was here, and no more
+        while True:  # receive only the messages that were already read
             peer, _ = router.recv(timeout=SOON)
             left -= peer.client == "alice"
             if not router._inbox:

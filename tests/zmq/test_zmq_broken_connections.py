@@ -200,7 +200,7 @@ async def listen(certificates: Certificates) -> AsyncIterator[Callable[..., Brok
 
 
 async def joined(broker: Broker, certificates: Certificates) -> asyncio.Future[Any]:
-    """What a client's link that was let in ends of."""
+    """Connect a client, and return a future for the reason why its connection ends."""
     lost = asyncio.get_running_loop().create_future()
     async with asyncio.timeout(SOON):
         await dial(

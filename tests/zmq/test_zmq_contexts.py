@@ -54,7 +54,7 @@ def of_server(bank: Deployment, **more: Any) -> ssl.SSLContext:
 
 
 def files_of(path: Path) -> dict[str, Any]:
-    """What `ciphermq identity add` made, one by one."""
+    """Return the identity's files as separate arguments for a context."""
     return {
         "certificate": path / "cert.pem",
         "key": path / "key.pem",
@@ -133,7 +133,7 @@ def test_an_unencrypted_key_ignores_the_passphrase(bank: Deployment, known_as: A
 def test_a_key_encrypted_by_another_tool_needs_its_passphrase(
     tmp_path: Path, certificates: Certificates
 ) -> None:
-    """One that others have made: nothing is beside it."""
+    """Another tool encrypts the key directly with the passphrase, without a file beside the key."""
     certificates.issue("dave")
     key = certificates.encrypted("dave", PHRASE.encode(), tmp_path / "dave.key")
     more = {
@@ -151,8 +151,10 @@ def test_a_key_encrypted_by_another_tool_needs_its_passphrase(
 def test_an_identity_on_a_token_gives_a_working_context(
     bank: Deployment, known_as: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Its certificate's key is on the token, and a second one does TLS; then a token opens the
-    files, too."""
+    """The certificate's key is on the token, and a second key does TLS.
+
+    Then the identity's files are wrapped by the token too.
+    """
     monkeypatch.setenv("CIPHERMQ_PIN", PIN)
     token = make_softhsm(tmp_path / "hsm", monkeypatch).token()
     path = bank.identity("erin")
@@ -237,8 +239,10 @@ def test_an_expired_identity_gets_a_warning(bank: Deployment, warned: Any) -> No
 
 
 def test_a_certificate_for_the_wrong_role_gets_a_warning(bank: Deployment, warned: Any) -> None:
-    """What `ciphermq identity add` makes is no server's; clients would only say so at the other
-    end."""
+    """A client's certificate can't serve.
+
+    Without the warning, only the clients would report that.
+    """
     path = bank.identity("alice")
     server_context(**files_of(path))
     (sentence,) = warned()
@@ -290,7 +294,7 @@ def test_an_idle_service_loads_newer_crls(
         assert not let_in("alice")
         place.revoke()
         assert let_in("alice")
-        # Also one of the same second, and none that is older or of another CA.
+        # A newer CRL from the same second is loaded too, but not an older CRL or another CA's.
         place.revoke("alice")
         assert not let_in("alice")
         (place.server_dir / "crl.pem").write_bytes(text)

@@ -1,4 +1,4 @@
-"""Whoever sends large packets lets ZeroMQ's thread have a turn, unless that would be others'."""
+"""A sender of large packets yields the CPU to ZeroMQ's thread, unless other work would take it."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ A_DAY = 100_000
 
 
 class Processor:
-    """One where each turn takes `takes` seconds."""
+    """A fake processor on which each yield takes `takes` seconds."""
 
     def __init__(self, takes: float) -> None:
         self.now = 0.0

@@ -95,7 +95,7 @@ class Network:
             pass
 
     def tick(self) -> None:
-        """Both look at their clocks, and say what they have to say then."""
+        """Run the timers of both machines, and deliver the packets that they send."""
         self.router.tick(self.now)
         for frames in self.dealer.tick(self.now):
             self.to_router.append([b"id", *map(bytes, frames)])
@@ -404,7 +404,7 @@ def test_a_req_is_owed_one_answer_and_no_more(certificates: Certificates) -> Non
 
 
 def hostile(net: Network, *contents: Buffer) -> None:
-    """What alice's own session carries, whatever her program makes of it."""
+    """Send raw blocks in Alice's session, bypassing the checks of her dealer."""
     session = net.dealer._current.session  # type: ignore[union-attr]
     for block in contents:
         session.write(block)
@@ -548,7 +548,7 @@ def test_what_waits_goes_as_soon_as_the_next_session_is_free(certificates: Certi
             net.router.receive([b"id", *map(bytes, frames)], net.now)
         current = net.dealer._current
         assert current is not None
-        # Nothing may come that would have it looked at again.
+        # No later packet may come to trigger a send, so no message may be left waiting.
         assert current.mid_message or not net.dealer.waiting.messages
     assert [len(parts[0]) for parts in net.received()] == [5, 20_000_000, 5]
 
@@ -578,7 +578,7 @@ def test_a_session_fails_while_a_message_is_half_encrypted(certificates: Certifi
     ((peer, _),) = net.router.inbox
     net.dealer.send([bytes(20_000_000)])
     net.settle()
-    net.router.take()  # the window opens by what comes with the alert
+    net.router.take()  # the packet with the alert also opens the window
     session = peer.speaker.session  # type: ignore[union-attr]
     head, body = (
         PacketHeader(PacketKind.DATA, session.token, session._out, session._processed),
@@ -682,7 +682,7 @@ def test_messages_lost_in_a_server_restart_are_reported(
     net = Network(certificates)
     net.dealer.send([b"one"])
     net.settle()
-    net.router = Network(certificates).router  # with all that it had not given to anybody
+    net.router = Network(certificates).router  # the undelivered messages are lost
     net.now += ZMQ_IDLE
     net.dealer.send([b"two"])
     net.settle()
@@ -890,7 +890,7 @@ def test_a_clients_half_sent_messages_have_a_bound(certificates: Certificates) -
 def test_a_req_that_does_not_wait_for_its_answer_is_ended(
     certificates: Certificates, at_once: bool
 ) -> None:
-    """Whoever answers each message of it would be told that he has answered already."""
+    """A server that answers each message would otherwise get an error for answering twice."""
     net = Network(certificates, PacketKind.REQUEST)
     net.dealer.send([b"first"])
     net.settle()

@@ -55,7 +55,7 @@ def test_a_client_reports_a_server_restart_and_starts_a_new_session(echo, dealer
     end.die()
     again = echo(at=end.address)
     deadline = time.monotonic() + SOON
-    # What was given to a connection that had broken is lost: only the next brings the answer.
+    # A message sent on the broken connection is lost. Only a later one gets the server's reset.
     with pytest.raises(ConnectionLost, match=r"dropped.*unknown"):
         while time.monotonic() < deadline:
             alice.send(b"lost")
@@ -135,7 +135,7 @@ def test_a_blocked_server_reads_before_it_checks_timeouts(
         alice = dealer(f"tcp://127.0.0.1:{port}", times=Timeouts(idle=10 * ZMQ_IDLE))
         alice.send(b"before")
         assert router.recv(timeout=SOON)[1] == b"before"
-        clock.now += ZMQ_IDLE + 1  # the application is at something else
+        clock.now += ZMQ_IDLE + 1  # the application is busy with other work
         alice.send(b"meanwhile")
         alice.flush()
         has_come(router)
@@ -199,7 +199,7 @@ def test_a_running_router_disconnects_a_revoked_client(authority: Certificates, 
 
 
 def _refusal(router: TlsRouter, refused: TlsDealer) -> str:
-    """The kind of the error that `refused` is told, while the router works."""
+    """Drive the router until `refused` raises, and return the kind of its error."""
     deadline = time.monotonic() + SOON
     while time.monotonic() < deadline:
         with contextlib.suppress(WaitTimeout):

@@ -161,7 +161,7 @@ def test_a_peer_that_reads_nothing_blocks_only_itself(certificates, dealer) -> N
 
 
 class SoundSleep(threading.Event):
-    """Once it is `sound`, no time-out ends a wait for it but the shortest."""
+    """An event whose waits ignore all but the shortest timeout once `sound` is set."""
 
     sound = False
     waits = 0
@@ -242,8 +242,11 @@ def test_a_send_that_times_out_sends_nothing(certificates, echo, dealer, monkeyp
 def test_recv_returns_a_message_that_a_timer_check_has_read(
     certificates: Certificates, dealer, monkeypatch, who
 ) -> None:
-    """A look at the clocks takes in what has come. With the window closed nothing comes after it,
-    and to wait for more held both sides up, several times a second when they were busy."""
+    """A timer check also reads the socket.
+
+    If the window is closed, no further packet follows, so a `recv` that waited for one would stall
+    both sides.
+    """
     monkeypatch.setattr(limits, "ZMQ_TICK", 2 * SOON)  # no background checks
     with TlsRouter(server(certificates)) as router:
         port = router.socket.bind_to_random_port("tcp://127.0.0.1")

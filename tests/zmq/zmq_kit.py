@@ -60,14 +60,16 @@ def bind(sock: TlsDealer | TlsRouter, address: str) -> None:
 
 
 def has_come(sock: TlsDealer | TlsRouter) -> None:
-    """Wait until something has come that `sock` has not looked at; its thread must not meanwhile,
-    for ZeroMQ's sockets are for one at a time."""
+    """Wait until `sock` has an unread packet.
+
+    The lock keeps its background thread away, because a ZeroMQ socket is not thread-safe.
+    """
     with sock._lock:
         assert sock.socket.poll(int(SOON * 1000))
 
 
 def here(sock: TlsDealer | TlsRouter) -> Any:
-    """The next message, without waiting in `recv`; what a session says of itself may come first."""
+    """Return the next message without waiting in `recv`. Control packets may arrive first."""
     while True:
         has_come(sock)
         with contextlib.suppress(WaitTimeout):
@@ -114,7 +116,7 @@ class Echo:
     def __init__(
         self, tls: ssl.SSLContext, *, at: str = "", connects: bool = False, **options: Any
     ) -> None:
-        """It binds `at` that address, or any, or connects to it."""
+        """Bind to the address `at`, or to a free port. With `connects`, connect to `at` instead."""
         self.ends: list[tuple[Peer | None, CipherMQError | None]] = []
         self.router = TlsRouter(
             tls, on_end=lambda peer, error: self.ends.append((peer, error)), **options
