@@ -1,6 +1,6 @@
 """Makes `v1.json`: messages of CipherMQ 1.x byte for byte, and ones that must be refused.
 
-    PYTHONPATH=src:tests python -m vectors.make_onex
+    PYTHONPATH=src:tests python -m vectors.make_v1
 
 Nothing in it is drawn at random, and the boxes are those of `support.nacl`, so that none of the
 code under test takes part: each run writes the same file. Binary values are hexadecimal where they
