@@ -12,7 +12,7 @@ best rate of that broker.
 
 Needs Debian's rabbitmq-server and nats-server; what is missing is left out, and so is NATS with
 `sync_interval: always` where the server is too old for it, as Debian 12's is. `--newer FOLDER`
-takes both from a newer Debian in a folder, which `python -m support.newer_rabbitmq FOLDER`
+takes both from a newer Debian in a folder, which `python -m support.rabbit.newer_rabbitmq FOLDER`
 installs (in tests/, as root).
 
 Some brokers are a hundred times as fast as others. So a short trial, which doesn't count, finds how
@@ -77,7 +77,7 @@ def add_options(parser: argparse.ArgumentParser) -> None:
         "--rabbitmq",
         type=Path,
         metavar="FOLDER",
-        help="of peers and everyday: a version of RabbitMQ that support.newer_rabbitmq installed",
+        help="of peers and everyday: a version of RabbitMQ that support.rabbit.newer_rabbitmq installed",
     )
     parser.add_argument(
         "--picture", type=Path, metavar="FILE", help="of peers: draw the rates into an SVG file"

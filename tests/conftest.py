@@ -20,9 +20,7 @@ from hypothesis import HealthCheck, settings
 from hypothesis.internal.conjecture import providers
 
 from ciphermq.testing.processes import free_port as find_free_port
-from support import extended, parts, shortcuts, workers
-from support.certificates import certificates, certificates_template
-from support.preloading import fork_servers, preloaded_commands
+from support.machine.virtual_time import virtual_time
 from support.released import (
     each_release,
     release_b1,
@@ -32,10 +30,12 @@ from support.released import (
     release_b5,
     release_b6,
 )
-from support.shortcuts import cached_key_derivation, cheap_http_clients
-from support.shuffle import shuffled
-from support.soak import SOAK, sized
-from support.virtual_time import virtual_time
+from support.security.certificates import certificates, certificates_template
+from support.suite import extended, parts, shortcuts, workers
+from support.suite.preloading import fork_servers, preloaded_commands
+from support.suite.shortcuts import cached_key_derivation, cheap_http_clients
+from support.suite.shuffle import shuffled
+from support.suite.soak import SOAK, sized
 
 __all__ = [
     "cached_key_derivation",
@@ -214,8 +214,8 @@ def nobody_is_written_to() -> Iterator[None]:
 
 @pytest.fixture
 def database() -> Iterator[object]:
-    """An application's empty database in PostgreSQL: a `support.databases.Database`."""
-    from support.databases import empty_database
+    """An application's empty database in PostgreSQL: a `support.sql.databases.Database`."""
+    from support.sql.databases import empty_database
 
     with empty_database() as empty:
         yield empty

@@ -3,7 +3,7 @@
     python tests/without.py all                  the core's tests, without any extension
     python tests/without.py v1,zmq WORDS…        pytest with these words, without these two
 
-Tests that need a deleted extension are left out, as `support/parts.py` describes.
+Tests that need a deleted extension are left out, as `support/suite/parts.py` describes.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ import tempfile
 from collections.abc import Collection
 from pathlib import Path
 
-from support.parts import BUILDS_ON, PACKAGE
+from support.suite.parts import BUILDS_ON, PACKAGE
 
 
 def copy_without(extensions: Collection[str], source: Path) -> dict[str, str]:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from support.sealed_amqp import Company
+from support.rabbit.sealed_amqp import Company
 
 
 @pytest.fixture(scope="module")

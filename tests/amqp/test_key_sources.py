@@ -24,9 +24,9 @@ from ciphermq.errors import (
     UsageError,
 )
 from ciphermq.testing.processes import free_port
-from support.background import background_broker
-from support.deployment import make_deployment, now_ms
-from support.sealed_amqp import Company
+from support.queues.background import background_broker
+from support.queues.deployment import make_deployment, now_ms
+from support.rabbit.sealed_amqp import Company
 
 
 class _Quiet(SimpleHTTPRequestHandler):

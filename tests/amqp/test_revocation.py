@@ -21,8 +21,8 @@ from ciphermq.errors import (
     StoreError,
     UnknownReceiver,
 )
-from support.background import background_broker
-from support.sealed_amqp import Company
+from support.queues.background import background_broker
+from support.rabbit.sealed_amqp import Company
 
 
 class Source(FolderRecords):

@@ -28,7 +28,7 @@ from ciphermq.errors import (
     UnknownReceiver,
     UsageError,
 )
-from support.sealed_amqp import Company
+from support.rabbit.sealed_amqp import Company
 
 PROPERTIES = {
     "content_type": "application/json",

@@ -13,10 +13,10 @@ import pytest
 from ciphermq.cli.main import run
 from ciphermq.cli.messages import grouping
 from ciphermq.client import Client, Receiver
-from support.background import background_broker
-from support.broker import TIMEOUT, Broker
-from support.deployment import Deployment, make_deployment
-from support.nowhere import NOWHERE
+from support.machine.nowhere import NOWHERE
+from support.queues.background import background_broker
+from support.queues.broker import TIMEOUT, Broker
+from support.queues.deployment import Deployment, make_deployment
 
 _TEMPLATES: dict[tuple[tuple[str, ...], int], Deployment] = {}
 """One deployment for each list of clients and port."""

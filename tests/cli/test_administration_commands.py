@@ -11,7 +11,7 @@ import pytest
 from ciphermq.cli.main import run
 from cli.live import broker, deployment, receive, send
 from cli.stored import run_json
-from support.broker import Broker
+from support.queues.broker import Broker
 
 Capture = pytest.CaptureFixture[str]
 

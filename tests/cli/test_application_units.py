@@ -13,8 +13,8 @@ from pathlib import Path
 import pytest
 
 from ciphermq.cli.main import run
-from support.deployment import make_deployment
-from support.systemd import USER, environment_of, verified
+from support.queues.deployment import make_deployment
+from support.user.systemd import USER, environment_of, verified
 
 Capture = pytest.CaptureFixture[str]
 

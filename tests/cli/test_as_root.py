@@ -15,8 +15,8 @@ from ciphermq.cli.main import run
 from ciphermq.cli.systemd import service
 from ciphermq.server.settings import load_server_settings
 from ciphermq.server.storage.marker import INNER, Marker, write_marker
-from support.broker import running_broker
-from support.deployment import make_deployment
+from support.queues.broker import running_broker
+from support.queues.deployment import make_deployment
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="only root can give files away")
 

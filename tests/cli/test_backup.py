@@ -16,7 +16,7 @@ from ciphermq.server.journal import tools
 from ciphermq.server.journal.format import BLOCK_SIZE
 from cli.live import copied_deployment
 from cli.stored import Writer, damage, run_json, write_state
-from support.deployment import Deployment, make_deployment
+from support.queues.deployment import Deployment, make_deployment
 
 
 @pytest.fixture

@@ -13,9 +13,9 @@ import pytest
 from ciphermq import Service
 from ciphermq.testing import TemporaryBroker
 from ciphermq.testing.processes import free_port
-from support.services import place
-from support.terminal import Terminal
-from support.terminals import Terminals
+from support.queues.services import place
+from support.user.terminal import Terminal
+from support.user.terminals import Terminals
 
 pytestmark = pytest.mark.extended
 

@@ -14,7 +14,7 @@ from ciphermq.cli.messages.input_position import InputPosition
 from ciphermq.client import Outbox
 from ciphermq.errors import StoreError
 from cli.live import broker, deployment, receive, send
-from support.broker import Broker
+from support.queues.broker import Broker
 
 pytestmark = pytest.mark.extended
 

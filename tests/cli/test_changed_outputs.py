@@ -26,8 +26,8 @@ from ciphermq.client import Inbox
 from cli.live import broker, deployment, receive, send
 from cli.stored import run_json
 from cli.test_outputs import admitted, render
-from support.broker import Broker
-from support.file_changes import CHANGES, FOREIGN, change, rotated
+from support.machine.file_changes import CHANGES, FOREIGN, change, rotated
+from support.queues.broker import Broker
 
 __all__ = ["broker", "deployment"]
 

@@ -13,7 +13,7 @@ from ciphermq.cli.main import run
 from ciphermq.errors import NotInstalled
 from cli.live import broker, deployment
 from cli.stored import run_json
-from support.broker import Broker
+from support.queues.broker import Broker
 
 __all__ = ["broker", "deployment"]
 

@@ -17,9 +17,9 @@ from ciphermq.client import connect
 from ciphermq.client.identity.identity import Identity
 from ciphermq.crypto.pki import names
 from ciphermq.crypto.pki.profiles import Issuer
-from support import odd_certificates as odd
-from support.broker import running_broker
-from support.deployment import make_deployment
+from support.queues.broker import running_broker
+from support.queues.deployment import make_deployment
+from support.security import odd_certificates as odd
 
 pytestmark = pytest.mark.extended
 

@@ -16,7 +16,7 @@ from cryptography.hazmat.primitives.serialization import (
 
 from ciphermq.cli.main import run
 from cli.live import copied_deployment
-from support.deployment import Deployment
+from support.queues.deployment import Deployment
 
 
 @pytest.fixture

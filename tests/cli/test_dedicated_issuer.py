@@ -31,10 +31,10 @@ from ciphermq.errors import (
     UntrustedSender,
 )
 from ciphermq.protocol.cmq2 import frames
-from support import odd_certificates as odd
-from support.broker import running_broker
-from support.clients import set_timeouts
-from support.deployment import Deployment, make_deployment, now_ms
+from support.queues.broker import running_broker
+from support.queues.clients import set_timeouts
+from support.queues.deployment import Deployment, make_deployment, now_ms
+from support.security import odd_certificates as odd
 
 pytestmark = pytest.mark.extended
 

@@ -11,7 +11,7 @@ import pytest
 from ciphermq.cli.main import run
 from ciphermq.testing.processes import CommandProcess, free_port
 from cli.live import deployment
-from support.deployment import Deployment
+from support.queues.deployment import Deployment
 
 pytestmark = pytest.mark.extended
 

@@ -15,9 +15,9 @@ from ciphermq.cli.main import run
 from ciphermq.client.identity.files import IdentitySettings
 from ciphermq.crypto.keystore.files import is_elsewhere
 from ciphermq.testing import processes
-from support import softhsm
-from support.demo import processes_in, start
-from support.soak import sized
+from support.security import softhsm
+from support.suite.soak import sized
+from support.user.demo import processes_in, start
 from support.waiting import until
 
 COUNT = sized(3000, soak=20_000)

@@ -9,7 +9,7 @@ import httpx
 import pytest
 
 from ciphermq.testing.processes import free_port
-from support.terminals import Terminals
+from support.user.terminals import Terminals
 
 pytestmark = pytest.mark.extended
 

@@ -26,8 +26,8 @@ from ciphermq.errors import UsageError
 from ciphermq.server.settings import load_server_settings
 from ciphermq.server.storage.presence import is_server_absent, server_present
 from ciphermq.testing.processes import free_port
-from support.pages import ROOT
-from support.terminals import Terminal, Terminals
+from support.user.pages import ROOT
+from support.user.terminals import Terminal, Terminals
 
 pytestmark = pytest.mark.extended
 

@@ -13,8 +13,8 @@ from ciphermq.cli.identities.groups import complete_groups
 from ciphermq.cli.main import run
 from cli.live import copied_deployment
 from cli.stored import run_json
-from support.background import background_broker
-from support.deployment import Deployment
+from support.queues.background import background_broker
+from support.queues.deployment import Deployment
 
 pytestmark = pytest.mark.extended
 

@@ -11,9 +11,9 @@ from ciphermq.cli.main import run
 from ciphermq.server.settings.values import Address
 from ciphermq.testing.processes import free_port
 from cli.stored import run_json
-from support.background import background_broker
-from support.broker import Broker
-from support.deployment import Deployment, make_deployment
+from support.queues.background import background_broker
+from support.queues.broker import Broker
+from support.queues.deployment import Deployment, make_deployment
 
 Capture = pytest.CaptureFixture[str]
 

@@ -19,10 +19,10 @@ from ciphermq.server.catalog.configured import configured_catalog
 from ciphermq.server.settings import load_server_settings
 from cli.live import broker, deployment, receive, send
 from cli.stored import run_json
-from support.broker import Broker
-from support.deployment import Deployment, now_ms
-from support.softhsm import PIN, SoftHsm, make_softhsm
-from support.terminal import Terminal
+from support.queues.broker import Broker
+from support.queues.deployment import Deployment, now_ms
+from support.security.softhsm import PIN, SoftHsm, make_softhsm
+from support.user.terminal import Terminal
 
 pytestmark = pytest.mark.extended
 

@@ -25,9 +25,9 @@ from ciphermq.errors import PassphraseError
 from ciphermq.protocol.suites import Suite
 from cli.live import copied_deployment
 from cli.stored import run_json
-from support import odd_certificates as odd
-from support.deployment import Deployment, now_ms
-from support.terminal import Terminal
+from support.queues.deployment import Deployment, now_ms
+from support.security import odd_certificates as odd
+from support.user.terminal import Terminal
 
 Capture = pytest.CaptureFixture[str]
 

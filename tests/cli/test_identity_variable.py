@@ -10,7 +10,7 @@ import typer
 
 from ciphermq.cli.main import make_app, run
 from cli.live import deployment
-from support.softhsm import PIN, make_softhsm
+from support.security.softhsm import PIN, make_softhsm
 
 __all__ = ["deployment"]
 

@@ -20,8 +20,8 @@ from ciphermq.crypto.pki.authority import Authority
 from ciphermq.deployment import Deployment, server_hosts
 from ciphermq.errors import PassphraseError
 from ciphermq.server.settings import Address, load_server_settings
-from support.deployment import now_ms
-from support.terminal import Terminal
+from support.queues.deployment import now_ms
+from support.user.terminal import Terminal
 
 
 @pytest.fixture(autouse=True)

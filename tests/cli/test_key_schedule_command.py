@@ -11,7 +11,7 @@ from ciphermq.cli.main import run
 from ciphermq.client.identity.files import RotationSettings
 from cli.live import copied_deployment
 from cli.stored import run_json
-from support.deployment import Deployment
+from support.queues.deployment import Deployment
 
 Capture = pytest.CaptureFixture[str]
 

@@ -14,10 +14,10 @@ from ciphermq.crypto.pki.verify import key_sha256
 from ciphermq.protocol import keyrecord
 from cli.live import copied_deployment
 from cli.stored import run_json
-from support.background import background_broker
-from support.deployment import Deployment, now_ms
-from support.nowhere import NOWHERE
-from support.terminal import Terminal
+from support.machine.nowhere import NOWHERE
+from support.queues.background import background_broker
+from support.queues.deployment import Deployment, now_ms
+from support.user.terminal import Terminal
 
 pytestmark = pytest.mark.extended
 

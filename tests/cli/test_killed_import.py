@@ -13,8 +13,8 @@ from ciphermq._common import disk
 from ciphermq.cli.main import run
 from ciphermq.client.identity import enrol, lookup
 from ciphermq.errors import IdentityNotFound
-from support.clients import deployment, template
-from support.deployment import Deployment
+from support.queues.clients import deployment, template
+from support.queues.deployment import Deployment
 
 pytestmark = pytest.mark.extended
 

@@ -16,8 +16,8 @@ from ciphermq.cli.main import run
 from ciphermq.testing.processes import CommandProcess
 from cli.live import broker, deployment, receive, send
 from cli.stored import run_json
-from support.broker import Broker
-from support.deployment import Deployment
+from support.queues.broker import Broker
+from support.queues.deployment import Deployment
 
 pytestmark = pytest.mark.extended
 

@@ -15,7 +15,7 @@ from ciphermq.cli.common.output import print_table
 from ciphermq.cli.main import run
 from ciphermq.client import Client
 from cli.live import broker, deployment
-from support.broker import Broker
+from support.queues.broker import Broker
 
 pytestmark = pytest.mark.extended
 

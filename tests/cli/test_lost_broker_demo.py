@@ -13,9 +13,9 @@ import pytest
 
 from ciphermq.cli.demo.lost_broker import check_payments
 from ciphermq.cli.main import run
-from support.demo import ELSEWHERE
-from support.postgres import required_binaries
-from support.soak import sized
+from support.sql.postgres import required_binaries
+from support.suite.soak import sized
+from support.user.demo import ELSEWHERE
 
 
 @pytest.fixture
@@ -46,7 +46,7 @@ def test_every_effect_happens_once(
     monkeypatch: pytest.MonkeyPatch,
     capfd: pytest.CaptureFixture[str],
 ) -> None:
-    """The demo runs in this process, so that `support.preloading` forks its many processes."""
+    """The demo runs in this process, so that `support.suite.preloading` forks its many processes."""
     kept, more = directory / "kept", []
     if database == "postgres":
         required_binaries()

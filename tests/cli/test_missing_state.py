@@ -35,11 +35,11 @@ from ciphermq.server.storage.inspection import check_before_start
 from ciphermq.server.storage.move_note import MoveFile
 from ciphermq.server.storage.presence import server_present
 from cli.stored import run_json
-from support.deployment import make_deployment
-from support.engine_kit import batch
-from support.postgres import PASSWORD, USER, Postgres, required_binaries
+from support.machine.small_disk import small_disk
+from support.queues.deployment import make_deployment
+from support.queues.engine_kit import batch
 from support.released import environment
-from support.small_disk import small_disk
+from support.sql.postgres import PASSWORD, USER, Postgres, required_binaries
 
 pytestmark = pytest.mark.extended
 

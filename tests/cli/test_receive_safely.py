@@ -15,8 +15,8 @@ from ciphermq.cli.messages.executing import Command
 from ciphermq.client.identity.files import TokenSettings
 from ciphermq.protocol import payload
 from cli.live import broker, deployment, receive, send
-from support.broker import Broker
-from support.deployment import now_ms
+from support.queues.broker import Broker
+from support.queues.deployment import now_ms
 
 pytestmark = pytest.mark.extended
 

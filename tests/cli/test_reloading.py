@@ -21,9 +21,9 @@ from ciphermq.errors import TlsFailed
 from ciphermq.protocol.cmq2.frames import Hello
 from ciphermq.testing.processes import CommandProcess, free_port
 from ciphermq.transport.dialler import dial
-from support.deployment import Deployment, make_deployment
-from support.parts import TESTS
-from support.soak import sized
+from support.queues.deployment import Deployment, make_deployment
+from support.suite.parts import TESTS
+from support.suite.soak import sized
 
 pytestmark = pytest.mark.extended
 
@@ -177,7 +177,7 @@ async def test_a_client_is_revoked_while_others_send(
         alice, again = await join("alice", broker.url), await join("alice", broker.urls[-1])
         others = [await join("carol", broker.url), await join("dave", broker.urls[-1])]
         if extended:
-            from support import v1_clients
+            from support.queues import v1_clients
 
             home = deployment.identity("alice")
             files = (home / "ca.crt", home / "cert.pem", home / "key.pem")

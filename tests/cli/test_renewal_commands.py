@@ -17,9 +17,9 @@ from ciphermq.crypto.pki import dates, names, renewing
 from ciphermq.crypto.pki.authority import Authority
 from ciphermq.crypto.pki.enrolment import Enrolment
 from ciphermq.testing.processes import free_port
-from support.background import background_broker
-from support.deployment import Deployment, make_deployment, now_ms
-from support.self_renewal import (
+from support.queues.background import background_broker
+from support.queues.deployment import Deployment, make_deployment, now_ms
+from support.security.self_renewal import (
     DAY_MS,
     ago,
     certificate_of,
@@ -28,7 +28,7 @@ from support.self_renewal import (
     request_of,
     taking_crls,
 )
-from support.systemd import USER, verified
+from support.user.systemd import USER, verified
 
 pytestmark = pytest.mark.extended
 

@@ -15,8 +15,8 @@ from ciphermq.cli.main import run
 from ciphermq.client import Message
 from cli.live import broker, deployment, receive
 from cli.stored import run_json
-from support.broker import Broker
-from support.deployment import Deployment
+from support.queues.broker import Broker
+from support.queues.deployment import Deployment
 
 pytestmark = pytest.mark.extended
 

@@ -21,8 +21,8 @@ from ciphermq.server.assembly import check_dates
 from ciphermq.server.settings import load_server_settings
 from cli.live import copied_deployment
 from cli.stored import refused_start, run_json
-from support.deployment import Deployment, make_deployment, now_ms
-from support.odd_certificates import DAY_MS
+from support.queues.deployment import Deployment, make_deployment, now_ms
+from support.security.odd_certificates import DAY_MS
 
 Capture = pytest.CaptureFixture[str]
 

@@ -30,10 +30,10 @@ from ciphermq.protocol import grouprecord
 from ciphermq.protocol.signedrecord import MAX_VERSION
 from ciphermq.server.assembly import assemble
 from ciphermq.server.settings import load_server_settings
-from support import odd_certificates as odd
-from support.broker import running_broker
-from support.deployment import Deployment, make_deployment, now_ms
-from support.self_renewal import (
+from support.queues.broker import running_broker
+from support.queues.deployment import Deployment, make_deployment, now_ms
+from support.security import odd_certificates as odd
+from support.security.self_renewal import (
     ago,
     certificate_of,
     enrolled_deployment,

@@ -14,8 +14,8 @@ from ciphermq.errors import CatalogError, ConfigError, KeyServiceFailed, Passphr
 from ciphermq.server.catalog.configured import configured_catalog
 from ciphermq.server.settings import load_server_settings
 from ciphermq.testing.processes import CommandProcess
-from support.clients import deployment, template
-from support.deployment import Deployment
+from support.queues.clients import deployment, template
+from support.queues.deployment import Deployment
 
 __all__ = ["deployment", "template"]
 

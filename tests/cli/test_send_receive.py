@@ -19,9 +19,9 @@ import pytest
 from ciphermq.cli.main import run
 from cli.live import broker, deployment, receive, send
 from cli.stored import run_json
-from support.broker import Broker
-from support.deployment import make_deployment
-from support.nowhere import NOWHERE
+from support.machine.nowhere import NOWHERE
+from support.queues.broker import Broker
+from support.queues.deployment import make_deployment
 
 pytestmark = pytest.mark.extended
 

@@ -15,7 +15,7 @@ from ciphermq.client.payloads.reader import SourceReader
 from ciphermq.errors import UsageError
 from cli.live import broker, deployment, receive, send
 from cli.stored import run_json
-from support.broker import Broker
+from support.queues.broker import Broker
 
 pytestmark = pytest.mark.extended
 

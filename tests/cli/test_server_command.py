@@ -19,9 +19,9 @@ from ciphermq.cli.main import run
 from ciphermq.errors import WaitTimeout
 from ciphermq.testing.processes import CommandProcess, free_port
 from cli.stored import Writer, damage, refused_start
-from support.background import background_broker
-from support.deployment import Deployment, make_deployment, now_ms
-from support.terminal import Terminal
+from support.queues.background import background_broker
+from support.queues.deployment import Deployment, make_deployment, now_ms
+from support.user.terminal import Terminal
 
 pytestmark = pytest.mark.extended
 

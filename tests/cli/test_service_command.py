@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 
 from ciphermq.cli.main import run
-from support.deployment import make_deployment
-from support.systemd import USER, verified
+from support.queues.deployment import make_deployment
+from support.user.systemd import USER, verified
 
 Capture = pytest.CaptureFixture[str]
 

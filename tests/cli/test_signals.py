@@ -18,11 +18,11 @@ from ciphermq.cli.main import run
 from ciphermq.testing.processes import CommandProcess, free_port
 from cli.live import broker, deployment, receive, send
 from cli.stored import run_json
-from support.broker import Broker
-from support.deployment import Deployment
-from support.nowhere import NOWHERE
-from support.parts import is_installed
-from support.terminal import Terminal
+from support.machine.nowhere import NOWHERE
+from support.queues.broker import Broker
+from support.queues.deployment import Deployment
+from support.suite.parts import is_installed
+from support.user.terminal import Terminal
 
 __all__ = ["broker", "deployment"]
 

@@ -18,8 +18,8 @@ from ciphermq.cli.main import run
 from ciphermq.cli.messages.run import HTTP_VARIABLE
 from ciphermq.client import renewal_agent
 from ciphermq.testing.processes import CommandProcess, free_port
-from support.deployment import make_deployment
-from support.self_renewal import enrolled_deployment
+from support.queues.deployment import make_deployment
+from support.security.self_renewal import enrolled_deployment
 from support.waiting import until_async
 
 pytestmark = [

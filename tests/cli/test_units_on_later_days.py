@@ -18,8 +18,8 @@ import pytest
 from ciphermq.cli.main import run
 from ciphermq.cli.systemd import changeable_code, units
 from ciphermq.testing.processes import CommandProcess, free_port
-from support.deployment import make_deployment
-from support.systemd import USER
+from support.queues.deployment import make_deployment
+from support.user.systemd import USER
 
 as_root = pytest.mark.skipif(os.geteuid() != 0, reason="only root can give files away")
 

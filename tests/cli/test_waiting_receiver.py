@@ -10,7 +10,7 @@ import pytest
 
 from ciphermq.cli.main import run
 from ciphermq.testing.processes import CommandProcess, free_port
-from support.deployment import Deployment, make_deployment
+from support.queues.deployment import Deployment, make_deployment
 
 pytestmark = pytest.mark.extended
 

@@ -7,10 +7,10 @@ from collections.abc import AsyncIterator
 import pytest
 
 from ciphermq._common import limits
-from support.broker import Broker, running_broker
-from support.clients import alice, bob, deployment, join, template
-from support.deployment import Deployment
-from support.engines import (
+from support.queues.broker import Broker, running_broker
+from support.queues.clients import alice, bob, deployment, join, template
+from support.queues.deployment import Deployment
+from support.queues.engines import (
     Engine,
     blue,
     cluster_cleanup,

@@ -17,8 +17,8 @@ from ciphermq.protocol.message import REPLY_HEADER, REQUEST_HEADER
 from ciphermq.server.consuming import ConsumerHandler
 from ciphermq.server.key_directory import KeyDirectory
 from ciphermq.testing import TemporaryBroker
-from support.broker import Broker
-from support.deployment import Deployment
+from support.queues.broker import Broker
+from support.queues.deployment import Deployment
 
 pytestmark = pytest.mark.extended
 

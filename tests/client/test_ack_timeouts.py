@@ -15,7 +15,7 @@ from ciphermq.protocol.envelope import Header, ReceiverRef
 from ciphermq.protocol.suites import Suite
 from ciphermq.server.broker.deliveries import Deliveries
 from ciphermq.server.transient import FIRST_TAG
-from support.broker import Broker
+from support.queues.broker import Broker
 
 pytestmark = pytest.mark.extended
 

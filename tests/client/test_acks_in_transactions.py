@@ -9,7 +9,7 @@ import pytest
 
 from ciphermq import Client, Inbox
 from ciphermq.client.receiving import acks
-from support.broker import TIMEOUT, Broker
+from support.queues.broker import TIMEOUT, Broker
 
 pytestmark = pytest.mark.extended
 

@@ -11,9 +11,9 @@ import pytest
 import ciphermq
 from ciphermq.client import Client, Message
 from ciphermq.transport.options import LinkOptions
-from support.background import background_broker
-from support.broker import Broker
-from support.deployment import Deployment
+from support.queues.background import background_broker
+from support.queues.broker import Broker
+from support.queues.deployment import Deployment
 
 pytestmark = pytest.mark.extended
 

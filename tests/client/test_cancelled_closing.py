@@ -11,10 +11,10 @@ from ciphermq._common.limits import MIB
 from ciphermq.client import Client
 from ciphermq.errors import ConnectionLost
 from ciphermq.protocol.cmq2.frames import Ok
-from support.broker import Broker
-from support.clients import Join
-from support.engines import client_only
-from support.lossy_proxy import LossyProxy
+from support.machine.lossy_proxy import LossyProxy
+from support.queues.broker import Broker
+from support.queues.clients import Join
+from support.queues.engines import client_only
 
 pytestmark = pytest.mark.extended
 

@@ -9,7 +9,7 @@ import pytest
 from ciphermq._common.limits import DAY
 from ciphermq.client.connection import reconnect
 from ciphermq.errors import ClockWrong, ConnectFailed
-from support.passing_days import calendar
+from support.machine.passing_days import calendar
 
 __all__ = ["calendar"]
 

@@ -12,8 +12,8 @@ import pytest
 from ciphermq._common.clock import now_ms
 from ciphermq.client import Client, Identity, connect
 from ciphermq.errors import IdentityError
-from support.broker import Broker
-from support.deployment import Deployment
+from support.queues.broker import Broker
+from support.queues.deployment import Deployment
 
 pytestmark = pytest.mark.extended
 

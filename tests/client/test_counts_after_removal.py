@@ -7,8 +7,8 @@ import pytest
 from ciphermq import sync
 from ciphermq.cli.main import run
 from cli.stored import run_json
-from support.background import background_broker
-from support.rabbitmq import wait_until
+from support.queues.background import background_broker
+from support.rabbit.rabbitmq import wait_until
 
 pytestmark = [pytest.mark.both_engines, pytest.mark.extended]
 

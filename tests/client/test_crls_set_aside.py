@@ -12,8 +12,8 @@ from ciphermq.client.connection import broker_crls
 from ciphermq.client.renewal_agent import run_once
 from ciphermq.crypto.pki.authority import Authority
 from ciphermq.errors import MalformedFrame, ResourceLimit
-from support.broker import running_broker
-from support.self_renewal import ago, enrolled_deployment, taking_crls
+from support.queues.broker import running_broker
+from support.security.self_renewal import ago, enrolled_deployment, taking_crls
 
 pytestmark = pytest.mark.extended
 

@@ -19,9 +19,9 @@ from ciphermq.client.sending.outgoing import due_ms
 from ciphermq.errors import BadRequest, Unavailable, UsageError
 from ciphermq.protocol.message import Payload
 from ciphermq.server.engine.embedded import engine
-from support.broker import Broker
-from support.deployment import Deployment
-from support.engines import client_only
+from support.queues.broker import Broker
+from support.queues.deployment import Deployment
+from support.queues.engines import client_only
 
 pytestmark = pytest.mark.both_engines
 

@@ -20,8 +20,8 @@ from ciphermq.errors import (
     RevocationListStale,
     UnknownReceiver,
 )
-from support.broker import Broker
-from support.deployment import Deployment, now_ms
+from support.queues.broker import Broker
+from support.queues.deployment import Deployment, now_ms
 
 pytestmark = pytest.mark.extended
 

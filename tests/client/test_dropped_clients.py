@@ -12,10 +12,10 @@ import pytest
 
 import ciphermq
 from ciphermq import sync
-from support.background import background_broker
-from support.broker import Broker
-from support.deployment import Deployment, make_deployment
 from support.garbage import collect_garbage
+from support.queues.background import background_broker
+from support.queues.broker import Broker
+from support.queues.deployment import Deployment, make_deployment
 
 pytestmark = pytest.mark.extended
 

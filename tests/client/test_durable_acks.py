@@ -18,10 +18,10 @@ from ciphermq.client.inbox import postgres_inbox
 from ciphermq.client.receiving.acks import AckFlusher
 from ciphermq.client.receiving.inbox_base import SHORT_DIGEST
 from ciphermq.errors import AlreadyDone, BatchTooOld, InboxError, PartlyDone
-from support.arrivals import arrival, copy_of
-from support.databases import DRIVERS, application
-from support.failover import replicated
-from support.pruning import prune_in_the_past
+from support.queues.arrivals import arrival, copy_of
+from support.sql.databases import DRIVERS, application
+from support.sql.failover import replicated
+from support.sql.pruning import prune_in_the_past
 from support.waiting import until
 
 pytestmark = pytest.mark.extended

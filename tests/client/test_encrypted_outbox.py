@@ -32,15 +32,15 @@ from ciphermq.errors import (
     UsageError,
 )
 from ciphermq.protocol.body import Body
-from support.adversary_kit import add_with_token
-from support.broker import TIMEOUT, Broker
-from support.clients import Join
-from support.databases import Database, url_of
-from support.deployment import Deployment
-from support.outboxes import AnyOutbox, MakeOutbox, Worker, make_outbox
-from support.pages import blocks
-from support.postgres import Standby, database_link, pgbouncer
-from support.softhsm import PIN, make_softhsm
+from support.queues.broker import TIMEOUT, Broker
+from support.queues.clients import Join
+from support.queues.deployment import Deployment
+from support.security.adversary_kit import add_with_token
+from support.security.softhsm import PIN, make_softhsm
+from support.sql.databases import Database, url_of
+from support.sql.outboxes import AnyOutbox, MakeOutbox, Worker, make_outbox
+from support.sql.postgres import Standby, database_link, pgbouncer
+from support.user.pages import blocks
 from support.waiting import until_async
 
 pytestmark = pytest.mark.extended

@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from ciphermq.client import Client
-from support.broker import Broker
-from support.pages import DOCS
+from support.queues.broker import Broker
+from support.user.pages import DOCS
 
 pytestmark = [pytest.mark.both_engines, pytest.mark.extended]
 

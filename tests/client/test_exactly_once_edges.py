@@ -21,10 +21,10 @@ from ciphermq.errors import ResourceLimit
 from ciphermq.protocol import ids
 from ciphermq.protocol.numbering import Numbering, Run, new_stream
 from ciphermq.server.broker.state import BrokerLimits
-from support.broker import TIMEOUT, Broker, running_broker
-from support.deployment import Deployment
-from support.numbered import publish
-from support.outboxes import Worker
+from client.helpers.numbered import publish
+from support.queues.broker import TIMEOUT, Broker, running_broker
+from support.queues.deployment import Deployment
+from support.sql.outboxes import Worker
 
 pytestmark = pytest.mark.extended
 
@@ -76,7 +76,7 @@ async def test_an_ack_inside_a_transaction_is_rolled_back_with_it(
 async def test_a_refused_queue_for_receipts_fails_no_message(
     deployment: Deployment, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("support.broker.BrokerLimits", partial(BrokerLimits, max_queues=3))
+    monkeypatch.setattr("support.queues.broker.BrokerLimits", partial(BrokerLimits, max_queues=3))
     async with (
         running_broker(deployment) as broker,
         ciphermq.connect(broker.url, identity=deployment.load("alice")) as alice,

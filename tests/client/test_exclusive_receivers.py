@@ -13,9 +13,9 @@ from ciphermq.client import Client, Message, Receiver, connect
 from ciphermq.errors import ConnectionLost, PreconditionFailed, Superseded, WaitTimeout
 from ciphermq.protocol.cmq2.frames import Consume, Reconnect
 from ciphermq.testing.processes import free_port
-from support.broker import TIMEOUT, Broker
-from support.clients import Join
-from support.deployment import Deployment
+from support.queues.broker import TIMEOUT, Broker
+from support.queues.clients import Join
+from support.queues.deployment import Deployment
 from support.released import environment
 
 pytestmark = pytest.mark.extended

@@ -8,7 +8,7 @@ import pytest
 
 from ciphermq import Client
 from ciphermq.protocol.cmq2.frames import Reconnect
-from support.broker import TIMEOUT, Broker
+from support.queues.broker import TIMEOUT, Broker
 
 pytestmark = pytest.mark.extended
 

@@ -14,9 +14,9 @@ from ciphermq.crypto.pki.authority import REVOCATION_LIST
 from ciphermq.crypto.pki.crl import RevocationList
 from ciphermq.errors import InternalError, ResourceLimit, TlsFailed, Unavailable
 from ciphermq.transport.acceptor import ConnectionAcceptor
-from support.broker import Broker, running_broker
-from support.deployment import Deployment, now_ms
-from support.odd_certificates import DAY_MS
+from support.queues.broker import Broker, running_broker
+from support.queues.deployment import Deployment, now_ms
+from support.security.odd_certificates import DAY_MS
 
 pytestmark = pytest.mark.extended
 

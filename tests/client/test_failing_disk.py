@@ -20,8 +20,8 @@ from ciphermq.client.identity import bundle, enrol, files
 from ciphermq.client.identity.sealing_keys import KEY_SUFFIX
 from ciphermq.client.receiving.opening.group_keys import GroupKeys
 from ciphermq.errors import IdentityError, RevocationListStale, StoreError
-from support.broker import Broker
-from support.deployment import Deployment, now_ms
+from support.queues.broker import Broker
+from support.queues.deployment import Deployment, now_ms
 
 FOR_EVER = 1 << 62
 

@@ -9,10 +9,10 @@ import pytest
 
 from ciphermq.client import Client
 from ciphermq.errors import WaitTimeout
-from support.broker import Broker
-from support.clients import set_timeouts
-from support.engines import short_timeouts
-from support.lossy_proxy import LossyProxy
+from support.machine.lossy_proxy import LossyProxy
+from support.queues.broker import Broker
+from support.queues.clients import set_timeouts
+from support.queues.engines import short_timeouts
 
 pytestmark = [pytest.mark.both_engines, pytest.mark.extended]
 

@@ -27,9 +27,9 @@ from ciphermq.errors import BadRequest, KeyRecordRevoked, TlsFailed
 from ciphermq.protocol.body import MAX_HEADERS, NUMBER_HEADER, Body, decode
 from ciphermq.protocol.cmq2 import frames
 from ciphermq.protocol.message import OutgoingMessage
-from support.broker import Broker
-from support.deployment import Deployment, make_deployment, now_ms
-from support.odd_certificates import DAY_MS
+from support.queues.broker import Broker
+from support.queues.deployment import Deployment, make_deployment, now_ms
+from support.security.odd_certificates import DAY_MS
 
 pytestmark = pytest.mark.extended
 

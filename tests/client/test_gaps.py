@@ -30,11 +30,11 @@ from ciphermq.errors import BadRequest, ConnectionLost, Unroutable, UsageError
 from ciphermq.protocol import ids, spans
 from ciphermq.protocol.body import MAX_HEADERS
 from ciphermq.protocol.numbering import Numbering, Run, new_stream
-from support.broker import TIMEOUT, Broker
-from support.clients import Join
-from support.deployment import Deployment
-from support.numbered import publish
-from support.outboxes import MakeOutbox, make_outbox
+from client.helpers.numbered import publish
+from support.queues.broker import TIMEOUT, Broker
+from support.queues.clients import Join
+from support.queues.deployment import Deployment
+from support.sql.outboxes import MakeOutbox, make_outbox
 
 pytestmark = pytest.mark.extended
 

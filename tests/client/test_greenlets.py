@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from support.databases import Database, django_settings
+from support.sql.databases import Database, django_settings
 
 pytestmark = pytest.mark.extended
 

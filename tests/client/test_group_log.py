@@ -32,9 +32,9 @@ from ciphermq.protocol import grouprecord, keyrecord
 from ciphermq.protocol.grouprecord import GroupRecord
 from ciphermq.protocol.suites import Suite
 from ciphermq.server.key_directory import KeyDirectory
-from support.broker import Broker
-from support.deployment import Deployment, now_ms
-from support.retries import without_retries
+from support.queues.broker import Broker
+from support.queues.deployment import Deployment, now_ms
+from support.queues.retries import without_retries
 
 pytestmark = pytest.mark.extended
 

@@ -38,10 +38,10 @@ from ciphermq.protocol.message import REPLY_HEADER, REQUEST_HEADER
 from ciphermq.protocol.suites import TAG_SIZE, Suite
 from ciphermq.protocol.topology import Binding, ExchangeSpec, ExchangeType
 from ciphermq.testing.processes import free_port
-from support.broker import Broker
-from support.deployment import Deployment
-from support.engines import client_only
-from support.groups import altered
+from support.queues.broker import Broker
+from support.queues.deployment import Deployment
+from support.queues.engines import client_only
+from support.security.groups import altered
 
 pytestmark = [pytest.mark.both_engines, pytest.mark.extended]
 

@@ -18,9 +18,9 @@ from ciphermq.cli.messages.grouping import run_until_idle
 from ciphermq.errors import UsageError, WaitTimeout
 from ciphermq.protocol.cmq2.frames import Ok
 from ciphermq.server.consuming import ConsumerHandler
-from support.broker import Broker
-from support.engines import client_only
-from support.handler_worker import Worker, kind, send, take, url, worker
+from client.helpers.handler_worker import Worker, kind, send, take, url, worker
+from support.queues.broker import Broker
+from support.queues.engines import client_only
 
 __all__ = ["kind", "url", "worker"]
 

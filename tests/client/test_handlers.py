@@ -19,8 +19,8 @@ from ciphermq._common import limits
 from ciphermq.client import Client, Message
 from ciphermq.client.receiving.calls.handling import check_handler
 from ciphermq.errors import UsageError, WaitTimeout
-from support.background import background_broker
-from support.deployment import Deployment
+from support.queues.background import background_broker
+from support.queues.deployment import Deployment
 
 pytestmark = pytest.mark.extended
 

@@ -23,9 +23,9 @@ from ciphermq.protocol import ids
 from ciphermq.protocol.cmq2 import frames
 from ciphermq.protocol.message import OutgoingMessage
 from ciphermq.protocol.suites import Suite
-from support.adversary_kit import batch, enqueue, key_of
-from support.broker import Broker
-from support.clients import Join
+from support.queues.broker import Broker
+from support.queues.clients import Join
+from support.security.adversary_kit import batch, enqueue, key_of
 
 GROUP = "bob/jobs"
 

@@ -31,7 +31,7 @@ from ciphermq.errors import (
 )
 from ciphermq.protocol import keyrecord
 from ciphermq.protocol.suites import Suite
-from support.deployment import Deployment, make_deployment, now_ms
+from support.queues.deployment import Deployment, make_deployment, now_ms
 
 DAY_MS = limits.DAY * 1000
 

@@ -13,7 +13,7 @@ from ciphermq import Service
 from ciphermq.client.connection import kept_topology
 from ciphermq.errors import Unroutable
 from ciphermq.server.settings.access_rules import AccessRule
-from support.engines import client_only
+from support.queues.engines import client_only
 
 pytestmark = [pytest.mark.both_engines, pytest.mark.extended]
 

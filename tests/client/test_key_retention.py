@@ -43,12 +43,12 @@ from ciphermq.errors import (
 from ciphermq.protocol import keyrecord
 from ciphermq.protocol.cmq2 import frames
 from ciphermq.protocol.grouprecord import GroupRecord
-from support.adversary_kit import SECRET, intercept, opens, received
-from support.broker import TIMEOUT, Broker
-from support.deployment import Deployment
-from support.passing_days import HOUR, Calendar, calendar
+from support.machine.passing_days import HOUR, Calendar, calendar
+from support.queues.broker import TIMEOUT, Broker
+from support.queues.deployment import Deployment
 from support.released import RELEASED, environment
-from support.scheduled import schedule, stolen_keys
+from support.security.adversary_kit import SECRET, intercept, opens, received
+from support.security.scheduled import schedule, stolen_keys
 
 pytestmark = pytest.mark.extended
 

@@ -17,9 +17,9 @@ from ciphermq.client import connect, maintenance
 from ciphermq.server.assembly import assemble
 from ciphermq.server.metrics import client_alerts
 from ciphermq.server.settings import load_server_settings
-from support.broker import TIMEOUT, Broker
-from support.deployment import Deployment
-from support.server_rig import http_client
+from support.queues.broker import TIMEOUT, Broker
+from support.queues.deployment import Deployment
+from support.queues.server_rig import http_client
 from support.waiting import until_async
 
 pytestmark = pytest.mark.extended

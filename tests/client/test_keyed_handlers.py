@@ -16,8 +16,8 @@ from ciphermq._common import limits
 from ciphermq.client.receiving.acks import AckFlusher
 from ciphermq.errors import InboxError, Unavailable, UsageError, WaitTimeout
 from ciphermq.server.engine.embedded.engine import EmbeddedEngine
-from support.broker import Broker
-from support.handler_worker import Handler, Worker, kind, take, url, worker
+from client.helpers.handler_worker import Handler, Worker, kind, take, url, worker
+from support.queues.broker import Broker
 
 __all__ = ["kind", "url", "worker"]
 

@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 from ciphermq.client import Client
-from support.broker import Broker
+from support.queues.broker import Broker
 
 pytestmark = [
     pytest.mark.needs("cluster"),

@@ -14,8 +14,8 @@ from ciphermq.client import Client, Inbox, Message, Outbox
 from ciphermq.client.identity.identity import KEY_RECORD_LIFETIME
 from ciphermq.client.receiving.opening import unseal
 from ciphermq.errors import ClockWrong, WaitTimeout
-from support.broker import Broker
-from support.deployment import Deployment, now_ms
+from support.queues.broker import Broker
+from support.queues.deployment import Deployment, now_ms
 from support.waiting import until_async
 
 pytestmark = pytest.mark.extended

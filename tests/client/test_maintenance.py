@@ -16,9 +16,9 @@ from ciphermq.client.renewal_agent import run_once
 from ciphermq.crypto.pki import names, renewal_request, renewing
 from ciphermq.errors import CertificateError, IdentityError, Unavailable, WaitTimeout
 from ciphermq.protocol.cmq2 import frames
-from support.broker import TIMEOUT, Broker, running_broker
-from support.deployment import Deployment
-from support.self_renewal import ago, enrolled_deployment, request_of, taking_crls
+from support.queues.broker import TIMEOUT, Broker, running_broker
+from support.queues.deployment import Deployment
+from support.security.self_renewal import ago, enrolled_deployment, request_of, taking_crls
 
 pytestmark = pytest.mark.extended
 

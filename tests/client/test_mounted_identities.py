@@ -33,9 +33,9 @@ from ciphermq.errors import (
 from ciphermq.protocol import keyrecord
 from ciphermq.protocol.cmq2 import frames
 from ciphermq.server.metrics import client_alerts
-from support.broker import Broker, running_broker
-from support.deployment import Deployment, make_deployment, now_ms
-from support.mounts import DATA, Volume, project, secret_of, volume
+from support.machine.mounts import DATA, Volume, project, secret_of, volume
+from support.queues.broker import Broker, running_broker
+from support.queues.deployment import Deployment, make_deployment, now_ms
 from support.waiting import until_async
 
 Mount = Callable[[str], Path]

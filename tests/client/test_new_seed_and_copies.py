@@ -11,9 +11,9 @@ import pytest
 from ciphermq import connect
 from ciphermq.cli.main import run
 from ciphermq.errors import IdentityError
-from support.broker import TIMEOUT, Broker
-from support.deployment import Deployment
-from support.scheduled import schedule
+from support.queues.broker import TIMEOUT, Broker
+from support.queues.deployment import Deployment
+from support.security.scheduled import schedule
 
 pytestmark = pytest.mark.extended
 

@@ -18,11 +18,11 @@ from ciphermq._common.clock import now_ms
 from ciphermq.client.sending.streams import numbers_messages
 from ciphermq.protocol.body import MAX_HEADERS
 from ciphermq.protocol.numbering import HEADER_PREFIX, Numbering, Run, new_stream
-from support.adversary_kit import enqueue
-from support.broker import Broker
-from support.deployment import Deployment
-from support.numbered import publish
+from client.helpers.numbered import publish
+from support.queues.broker import Broker
+from support.queues.deployment import Deployment
 from support.released import environment
+from support.security.adversary_kit import enqueue
 
 pytestmark = pytest.mark.extended
 

@@ -27,7 +27,7 @@ from ciphermq.transport.frame_connection import FrameConnection
 from ciphermq.transport.listener import ConnectionAcceptor, TcpListener
 from ciphermq.transport.tcp_connection import TcpTlsConnection
 from ciphermq.transport.tls import ALPN
-from support.deployment import Deployment, now_ms
+from support.queues.deployment import Deployment, now_ms
 
 pytestmark = pytest.mark.extended
 

@@ -34,9 +34,9 @@ from ciphermq.errors import (
     WaitTimeout,
 )
 from ciphermq.protocol.message import OutgoingMessage
-from support.broker import Broker
-from support.deployment import Deployment
-from support.lossy_proxy import LossyProxy
+from support.machine.lossy_proxy import LossyProxy
+from support.queues.broker import Broker
+from support.queues.deployment import Deployment
 from support.waiting import until_async
 
 Join = Callable[..., Awaitable[Client]]

@@ -34,11 +34,11 @@ from ciphermq.crypto.receipts import VerifiedReceipt
 from ciphermq.errors import NoReceipt, OutboxFull, StoreError, UsageError
 from ciphermq.protocol import ids
 from ciphermq.protocol.receipt import ranges_of
-from support.broker import TIMEOUT
-from support.databases import url_of
-from support.outboxes import AnyOutbox, Worker, make_outbox
-from support.postgres import PASSWORD
+from support.queues.broker import TIMEOUT
 from support.released import environment
+from support.sql.databases import url_of
+from support.sql.outboxes import AnyOutbox, Worker, make_outbox
+from support.sql.postgres import PASSWORD
 from support.waiting import until_async
 
 pytestmark = pytest.mark.extended

@@ -23,10 +23,10 @@ from ciphermq.client.outbox.relay import foreign_rows
 from ciphermq.client.outbox.relay.relay_keys import RelayKeys
 from ciphermq.errors import NoReceipt
 from ciphermq.protocol import ids
-from support.broker import TIMEOUT
-from support.outboxes import Worker, make_outbox
-from support.printed_commands import paste, printed
+from support.queues.broker import TIMEOUT
 from support.released import environment
+from support.sql.outboxes import Worker, make_outbox
+from support.user.printed_commands import paste, printed
 
 pytestmark = pytest.mark.extended
 

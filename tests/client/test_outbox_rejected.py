@@ -28,12 +28,12 @@ from ciphermq.errors import NoReceipt, UsageError
 from ciphermq.protocol import ids
 from ciphermq.protocol.receipt import parse, ranges_of
 from ciphermq.testing import InlineBroker
-from support.broker import TIMEOUT
-from support.databases import url_of
-from support.outboxes import AnyOutbox, Worker, make_outbox
-from support.postgres import PASSWORD
-from support.printed_commands import paste, printed
+from support.queues.broker import TIMEOUT
 from support.released import environment
+from support.sql.databases import url_of
+from support.sql.outboxes import AnyOutbox, Worker, make_outbox
+from support.sql.postgres import PASSWORD
+from support.user.printed_commands import paste, printed
 from support.waiting import until_async
 
 pytestmark = pytest.mark.extended

@@ -22,15 +22,15 @@ from ciphermq.client.outbox import marks
 from ciphermq.client.outbox.recovery import lost_messages
 from ciphermq.errors import StoreError, UsageError
 from ciphermq.protocol import ids
-from support.broker import TIMEOUT, Broker
-from support.clients import Join
-from support.databases import Database, url_of
-from support.deployment import Deployment
-from support.outboxes import AnyOutbox, MakeOutbox, Worker, make_outbox
-from support.passing_days import Calendar, calendar
-from support.postgres import PASSWORD
+from support.machine.passing_days import Calendar, calendar
+from support.queues.broker import TIMEOUT, Broker
+from support.queues.clients import Join
+from support.queues.deployment import Deployment
 from support.released import environment
-from support.scheduled import schedule
+from support.security.scheduled import schedule
+from support.sql.databases import Database, url_of
+from support.sql.outboxes import AnyOutbox, MakeOutbox, Worker, make_outbox
+from support.sql.postgres import PASSWORD
 from support.waiting import until_async
 
 pytestmark = pytest.mark.extended

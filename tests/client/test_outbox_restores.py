@@ -20,13 +20,13 @@ from ciphermq.client.outbox.resending import Receipts
 from ciphermq.errors import StoreError, Unroutable
 from ciphermq.protocol import ids
 from ciphermq.protocol.numbering import MAX_CONFIRMED
-from support.broker import TIMEOUT, Broker
-from support.clients import Join
-from support.databases import Database, url_of
-from support.deployment import Deployment
-from support.failover import Server, replicated
-from support.outboxes import AnyOutbox, Worker
-from support.postgres import PASSWORD, pgbouncer
+from support.queues.broker import TIMEOUT, Broker
+from support.queues.clients import Join
+from support.queues.deployment import Deployment
+from support.sql.databases import Database, url_of
+from support.sql.failover import Server, replicated
+from support.sql.outboxes import AnyOutbox, Worker
+from support.sql.postgres import PASSWORD, pgbouncer
 from support.waiting import until_async
 
 pytestmark = pytest.mark.extended

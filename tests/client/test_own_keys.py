@@ -16,7 +16,7 @@ from ciphermq.errors import IdentityError, PassphraseError
 from ciphermq.protocol import keyrecord
 from ciphermq.protocol.keyrecord import KeyRecord
 from ciphermq.protocol.suites import Suite
-from support.sealing import DAY_MS, NOW_MS, MemoryAuthority, Party
+from support.security.sealing import DAY_MS, NOW_MS, MemoryAuthority, Party
 
 BOB = MemoryAuthority().party("bob")
 LIFE_MS = KEY_RECORD_LIFETIME * 1000

@@ -24,10 +24,10 @@ from ciphermq.errors import (
     Unroutable,
 )
 from ciphermq.protocol.message import OutgoingMessage
-from support.broker import Broker, running_broker
-from support.cutting import cutting
-from support.deployment import Deployment
-from support.engines import Engine, client_only, short_timeouts
+from support.machine.cutting import cutting
+from support.queues.broker import Broker, running_broker
+from support.queues.deployment import Deployment
+from support.queues.engines import Engine, client_only, short_timeouts
 
 pytestmark = [pytest.mark.both_engines, pytest.mark.extended]
 

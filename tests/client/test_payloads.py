@@ -14,8 +14,8 @@ from ciphermq.client import Client, Inbox
 from ciphermq.client.payloads import assembly
 from ciphermq.client.payloads.record import PAYLOAD_CHUNK
 from ciphermq.errors import BatchTooLarge, UsageError
-from support.broker import Broker
-from support.engines import client_only
+from support.queues.broker import Broker
+from support.queues.engines import client_only
 
 pytestmark = [pytest.mark.both_engines, pytest.mark.extended]
 

@@ -20,9 +20,9 @@ from ciphermq.crypto.pki.verify import ChainVerifier
 from ciphermq.errors import CertificateError
 from ciphermq.server.settings import load_server_settings
 from ciphermq.transport import tls_errors
-from support.broker import running_broker
-from support.deployment import Deployment, now_ms
-from support.self_renewal import ago, certificate_of, enrolled_deployment, taking_crls
+from support.queues.broker import running_broker
+from support.queues.deployment import Deployment, now_ms
+from support.security.self_renewal import ago, certificate_of, enrolled_deployment, taking_crls
 
 pytestmark = pytest.mark.extended
 

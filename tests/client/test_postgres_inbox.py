@@ -22,11 +22,11 @@ from ciphermq.client.receiving.runs import UnsealedBatch
 from ciphermq.errors import AlreadyDone, BatchTooOld, InboxError, PartlyDone, UsageError
 from ciphermq.protocol import bitmap, body, ids
 from ciphermq.protocol.bitmap import Bitmap
-from support.broker import Broker
-from support.clients import Join
-from support.databases import Database
-from support.deployment import Deployment
-from support.pruning import prune_in_the_past
+from support.queues.broker import Broker
+from support.queues.clients import Join
+from support.queues.deployment import Deployment
+from support.sql.databases import Database
+from support.sql.pruning import prune_in_the_past
 
 pytestmark = pytest.mark.extended
 

@@ -15,8 +15,8 @@ from ciphermq.crypto import receipts
 from ciphermq.errors import CertificateError, ReceiptInvalid, RevocationListStale, UsageError
 from ciphermq.protocol import ids
 from ciphermq.protocol.receipt import SettledRange
-from support import odd_certificates as odd
-from support.deployment import Deployment, now_ms
+from support.queues.deployment import Deployment, now_ms
+from support.security import odd_certificates as odd
 
 BATCH = ids.new_batch_id(1)
 MESSAGE = ids.message_id(BATCH, 0)

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from ciphermq.client.inbox import prune_history
 from ciphermq.errors import BadRequest
-from support.broker_rig import Rig
+from support.queues.broker_rig import Rig
 
 HOUR_MS = 3_600_000
 DAY_MS = 24 * HOUR_MS

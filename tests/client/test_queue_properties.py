@@ -14,8 +14,8 @@ from ciphermq.errors import NotFound, Unavailable
 from ciphermq.protocol.cmq2.machine import Cmq2Machine
 from ciphermq.server.settings import load_server_settings
 from ciphermq.testing.processes import free_port
-from support.broker import running_broker
-from support.deployment import Deployment
+from support.queues.broker import running_broker
+from support.queues.deployment import Deployment
 from support.released import environment
 
 pytestmark = pytest.mark.extended

@@ -14,9 +14,9 @@ from ciphermq.client.receiving import receipts
 from ciphermq.client.receiving.acks import DeliveryInfo
 from ciphermq.client.receiving.consuming import deliveries
 from ciphermq.protocol import ids
-from support.broker import TIMEOUT
-from support.outboxes import Worker, make_outbox
+from support.queues.broker import TIMEOUT
 from support.released import environment
+from support.sql.outboxes import Worker, make_outbox
 from support.waiting import until_async
 
 pytestmark = pytest.mark.extended

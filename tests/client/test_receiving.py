@@ -28,9 +28,9 @@ from ciphermq.protocol.ids import new_batch_id
 from ciphermq.protocol.message import OutgoingMessage
 from ciphermq.protocol.suites import Suite
 from ciphermq.server.engine.interface import PublishRequest
-from support.broker import Broker
-from support.deployment import Deployment
-from support.engines import client_only, short_timeouts
+from support.queues.broker import Broker
+from support.queues.deployment import Deployment
+from support.queues.engines import client_only, short_timeouts
 
 pytestmark = pytest.mark.both_engines
 

@@ -21,9 +21,9 @@ from ciphermq.errors import (
 )
 from ciphermq.protocol.cmq2 import frames
 from ciphermq.transport.options import LinkOptions
-from support.broker import Broker, running_broker
-from support.deployment import Deployment, make_deployment, now_ms
-from support.lossy_proxy import LossyProxy
+from support.machine.lossy_proxy import LossyProxy
+from support.queues.broker import Broker, running_broker
+from support.queues.deployment import Deployment, make_deployment, now_ms
 
 pytestmark = pytest.mark.extended
 

@@ -17,9 +17,9 @@ from ciphermq.errors import NotFound
 from ciphermq.protocol import ids
 from ciphermq.protocol.cmq2.frames import Nack
 from ciphermq.server.consuming import ConsumerHandler
-from support.broker import Broker
-from support.deployment import now_ms
-from support.pruning import prune_in_the_past
+from support.queues.broker import Broker
+from support.queues.deployment import now_ms
+from support.sql.pruning import prune_in_the_past
 
 pytestmark = pytest.mark.extended
 

@@ -13,9 +13,9 @@ from ciphermq.protocol.cmq2.frames import Sealed
 from ciphermq.protocol.envelope import Header, read_header
 from ciphermq.protocol.payload import parse_queue
 from ciphermq.server.publishing import PublishHandler
-from support.broker import Broker
-from support.clients import Join
-from support.lossy_proxy import LossyProxy
+from support.machine.lossy_proxy import LossyProxy
+from support.queues.broker import Broker
+from support.queues.clients import Join
 
 pytestmark = pytest.mark.extended
 

@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from ciphermq.client import Client, Outbox
-from support.deployment import Deployment
+from support.queues.deployment import Deployment
 
 pytestmark = pytest.mark.extended
 

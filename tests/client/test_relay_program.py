@@ -21,12 +21,12 @@ from ciphermq.client.outbox.relay import overdue
 from ciphermq.client.outbox.relay import relay as relays
 from ciphermq.client.outbox.relay.paused_routes import PausedRoutes
 from ciphermq.errors import CertificateError, StoreError, TlsFailed, UnknownReceiver, UsageError
-from support.broker import TIMEOUT, Broker
-from support.databases import Database, url_of
-from support.deployment import Deployment, now_ms
-from support.lossy_proxy import LossyProxy
-from support.outboxes import AnyOutbox, MakeOutbox, make_outbox
-from support.postgres import database_link
+from support.machine.lossy_proxy import LossyProxy
+from support.queues.broker import TIMEOUT, Broker
+from support.queues.deployment import Deployment, now_ms
+from support.sql.databases import Database, url_of
+from support.sql.outboxes import AnyOutbox, MakeOutbox, make_outbox
+from support.sql.postgres import database_link
 from support.waiting import until_async
 
 pytestmark = pytest.mark.extended

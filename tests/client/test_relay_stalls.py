@@ -15,7 +15,7 @@ from ciphermq.client.outbox.relay import monitoring
 from ciphermq.client.outbox.relay.monitoring import RelayMonitor
 from ciphermq.client.outbox.status import read_status
 from ciphermq.protocol import ids
-from support.outboxes import make_outbox
+from support.sql.outboxes import make_outbox
 from support.waiting import until_async
 
 pytestmark = pytest.mark.extended

@@ -16,8 +16,8 @@ from ciphermq.client.identity.identity import Identity
 from ciphermq.crypto.pki.authority import CERTIFICATE, REVOCATION_LIST
 from ciphermq.errors import CertificateError, RevocationListStale
 from ciphermq.protocol import keyrecord
-from support.broker import Broker, running_broker
-from support.deployment import Deployment, make_deployment, now_ms
+from support.queues.broker import Broker, running_broker
+from support.queues.deployment import Deployment, make_deployment, now_ms
 
 pytestmark = pytest.mark.extended
 

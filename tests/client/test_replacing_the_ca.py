@@ -8,8 +8,8 @@ import pytest
 
 from ciphermq.client import connect
 from ciphermq.client.renewal_agent import run_once
-from support.broker import running_broker
-from support.self_renewal import ago, enrolled_deployment, taking_crls
+from support.queues.broker import running_broker
+from support.security.self_renewal import ago, enrolled_deployment, taking_crls
 
 pytestmark = pytest.mark.extended
 

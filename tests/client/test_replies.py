@@ -14,9 +14,9 @@ from ciphermq.protocol import ids
 from ciphermq.protocol.message import REPLY_HEADER, REQUEST_HEADER
 from ciphermq.protocol.topology import QueueSpec
 from ciphermq.testing import TemporaryBroker
-from support.broker import Broker
-from support.deployment import Deployment
-from support.engines import client_only, short_timeouts
+from support.queues.broker import Broker
+from support.queues.deployment import Deployment
+from support.queues.engines import client_only, short_timeouts
 
 pytestmark = [pytest.mark.both_engines, pytest.mark.extended]
 

@@ -11,8 +11,8 @@ from ciphermq.cli.broker import archive
 from ciphermq.errors import StoreError, Unavailable
 from ciphermq.protocol import grouprecord
 from ciphermq.server.restored_groups import RESTORED_GROUPS
-from support.broker import running_broker
-from support.deployment import now_ms
+from support.queues.broker import running_broker
+from support.queues.deployment import now_ms
 
 pytestmark = pytest.mark.extended
 

@@ -12,8 +12,8 @@ from ciphermq._common import limits
 from ciphermq.client.receiving.acks import AckFlusher
 from ciphermq.protocol.retry_policy import Reject, Retry, RetryPolicy, backoff
 from ciphermq.testing import TemporaryBroker
-from support.arrivals import arrival
-from support.services import Order, billing_service
+from support.queues.arrivals import arrival
+from support.queues.services import Order, billing_service
 from support.waiting import until
 
 MAX_TRIES = 2

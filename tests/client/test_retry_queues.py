@@ -18,10 +18,10 @@ from ciphermq import Client, Inbox, Message, Outbox, PostgresInbox, Receipts
 from ciphermq.client.receiving.runs import UnsealedBatch
 from ciphermq.errors import AlreadyDone
 from ciphermq.protocol.topology import DeadInfo
-from support.broker import TIMEOUT, Broker
-from support.deployment import Deployment
-from support.outboxes import Worker
+from support.queues.broker import TIMEOUT, Broker
+from support.queues.deployment import Deployment
 from support.released import environment
+from support.sql.outboxes import Worker
 from support.waiting import until_async
 
 pytestmark = pytest.mark.extended

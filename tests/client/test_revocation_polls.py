@@ -11,7 +11,7 @@ from ciphermq.client.connection.broker_connection import BrokerConnection
 from ciphermq.client.peer_keys import key_cache
 from ciphermq.errors import KeyRecordRevoked
 from ciphermq.protocol.cmq2.frames import CrlGet, KeyGet
-from support.broker import running_broker
+from support.queues.broker import running_broker
 from support.waiting import until_async
 
 pytestmark = pytest.mark.extended

@@ -11,8 +11,8 @@ from ciphermq.client import Client, groups
 from ciphermq.client.identity import enrol
 from ciphermq.protocol import grouprecord
 from ciphermq.protocol.grouprecord import GroupRecord
-from support.broker import Broker
-from support.deployment import Deployment, now_ms
+from support.queues.broker import Broker
+from support.queues.deployment import Deployment, now_ms
 
 pytestmark = pytest.mark.extended
 

@@ -16,7 +16,7 @@ from ciphermq.client.inbox.pending import Rejected
 from ciphermq.client.sqlite import SqliteStore
 from ciphermq.errors import InboxError
 from ciphermq.protocol import ids
-from support.deployment import now_ms
+from support.queues.deployment import now_ms
 
 ID = "019b0000-0000-7000-8000-000000000000"
 

@@ -24,8 +24,8 @@ from ciphermq.crypto.keystore.passphrase import CHEAP
 from ciphermq.crypto.pki.dates import DAY_MS
 from ciphermq.errors import ConfigError, IdentityError, PassphraseError
 from ciphermq.protocol import keyrecord
-from support.deployment import Deployment
-from support.scheduled import schedule
+from support.queues.deployment import Deployment
+from support.security.scheduled import schedule
 
 HEAD = 'name = "bob"\nurl = ""\n'
 TOKEN = 'custody = "pkcs11"\nsuite = "P256"\n[token]\nmodule = "m.so"\nlabel = "a"\n'

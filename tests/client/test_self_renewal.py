@@ -38,11 +38,11 @@ from ciphermq.server.assembly import check_dates
 from ciphermq.server.settings.values import Address
 from ciphermq.testing.processes import free_port
 from ciphermq.transport.dialler import dial
-from support.adversary_kit import signer_of
-from support.broker import Broker, running_broker
-from support.deployment import Deployment, now_ms
-from support.engines import Engine
-from support.self_renewal import (
+from support.queues.broker import Broker, running_broker
+from support.queues.deployment import Deployment, now_ms
+from support.queues.engines import Engine
+from support.security.adversary_kit import signer_of
+from support.security.self_renewal import (
     DAY_MS,
     ago,
     certificate_of,
@@ -51,7 +51,7 @@ from support.self_renewal import (
     request_of,
     taking_crls,
 )
-from support.softhsm import PIN, make_softhsm
+from support.security.softhsm import PIN, make_softhsm
 from support.waiting import until_async
 
 pytestmark = pytest.mark.extended

@@ -20,7 +20,7 @@ from ciphermq.client.payloads.reader import SourceReader
 from ciphermq.client.payloads.record import PAYLOAD_CHUNK
 from ciphermq.client.sending import sender
 from ciphermq.errors import UsageError
-from support.broker import Broker
+from support.queues.broker import Broker
 
 pytestmark = pytest.mark.extended
 

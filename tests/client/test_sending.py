@@ -28,11 +28,11 @@ from ciphermq.errors import (
 from ciphermq.protocol import ids
 from ciphermq.protocol.cmq2.frames import Hello
 from ciphermq.protocol.message import OutgoingMessage
-from support.broker import Broker
-from support.clients import set_timeouts
-from support.deployment import Deployment, now_ms
-from support.engines import client_only, short_timeouts
-from support.lossy_proxy import LossyProxy
+from support.machine.lossy_proxy import LossyProxy
+from support.queues.broker import Broker
+from support.queues.clients import set_timeouts
+from support.queues.deployment import Deployment, now_ms
+from support.queues.engines import client_only, short_timeouts
 
 pytestmark = pytest.mark.both_engines
 

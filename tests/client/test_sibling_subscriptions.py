@@ -11,10 +11,10 @@ import pytest
 from ciphermq import sync
 from ciphermq.client import Client, Message, Receiver
 from ciphermq.client.connection.broker_connection import BrokerConnection
-from support.background import background_broker
-from support.broker import Broker
-from support.deployment import Deployment
-from support.engines import Engine, client_only
+from support.queues.background import background_broker
+from support.queues.broker import Broker
+from support.queues.deployment import Deployment
+from support.queues.engines import Engine, client_only
 
 pytestmark = [pytest.mark.both_engines, pytest.mark.extended]
 

@@ -15,7 +15,7 @@ from ciphermq.errors import AccessRefused, BadSignature, MalformedFrame, NotFoun
 from ciphermq.protocol.cmq2 import frames
 from ciphermq.server.engine.embedded import EmbeddedEngine
 from ciphermq.testing import TemporaryBroker
-from support.engine_kit import WAIT
+from support.queues.engine_kit import WAIT
 
 pytestmark = pytest.mark.extended
 

@@ -8,8 +8,8 @@ import pytest
 
 from ciphermq.client import connect
 from ciphermq.client.connection import broker_connection
-from support.broker import TIMEOUT
-from support.passing_days import HOUR, calendar
+from support.machine.passing_days import HOUR, calendar
+from support.queues.broker import TIMEOUT
 
 pytestmark = pytest.mark.extended
 

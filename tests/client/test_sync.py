@@ -22,9 +22,9 @@ from ciphermq.client.receiving import receiver
 from ciphermq.client.sending import sender
 from ciphermq.client.sync import v1_peers as sync_v1_peers
 from ciphermq.errors import ConnectFailed, InboxError, UnknownReceiver, UsageError, WaitTimeout
-from support.background import background_broker
-from support.broker import Broker
-from support.deployment import Deployment
+from support.queues.background import background_broker
+from support.queues.broker import Broker
+from support.queues.deployment import Deployment
 
 pytestmark = pytest.mark.extended
 

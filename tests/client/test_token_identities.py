@@ -43,11 +43,11 @@ from ciphermq.errors import (
 )
 from ciphermq.protocol.cmq2 import frames
 from ciphermq.protocol.suites import Suite
-from support.broker import Broker
-from support.clients import set_timeouts
-from support.deployment import Deployment, now_ms
-from support.faulty import Faults, put_between
-from support.softhsm import PIN, SoftHsm, make_softhsm
+from support.queues.broker import Broker
+from support.queues.clients import set_timeouts
+from support.queues.deployment import Deployment, now_ms
+from support.security.faulty import Faults, put_between
+from support.security.softhsm import PIN, SoftHsm, make_softhsm
 
 pytestmark = pytest.mark.extended
 

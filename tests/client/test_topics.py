@@ -16,7 +16,7 @@ from ciphermq.protocol import ids
 from ciphermq.protocol.topology import QueueSpec
 from ciphermq.server.settings.access_rules import AccessRule
 from ciphermq.service import topology
-from support.engines import client_only
+from support.queues.engines import client_only
 
 pytestmark = [pytest.mark.both_engines, pytest.mark.extended]
 

@@ -36,9 +36,9 @@ from ciphermq.protocol.topology import QueueSpec
 from ciphermq.server import transient
 from ciphermq.server.reply_queues import ReplyQueues
 from ciphermq.testing.processes import free_port
-from support.broker import TIMEOUT, Broker, running_broker
-from support.clients import Join
-from support.deployment import Deployment
+from support.queues.broker import TIMEOUT, Broker, running_broker
+from support.queues.clients import Join
+from support.queues.deployment import Deployment
 from support.released import environment
 
 pytestmark = [pytest.mark.both_engines, pytest.mark.extended]

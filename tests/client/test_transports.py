@@ -28,13 +28,13 @@ from ciphermq.errors import (
     WaitTimeout,
 )
 from ciphermq.transport.options import LinkOptions
-from support.broker import Broker, running_broker
-from support.deployment import Deployment, make_deployment
+from support.queues.broker import Broker, running_broker
+from support.queues.deployment import Deployment, make_deployment
 
 pytestmark = pytest.mark.extended
 
 if TYPE_CHECKING:
-    from support.devices import Device
+    from support.machine.devices import Device
 
 needs_zmq = pytest.mark.needs("zmq")
 
@@ -66,7 +66,7 @@ class Site:
 
     def through(self, **fault: Any) -> Device:
         """One more device on the way."""
-        from support.devices import Device
+        from support.machine.devices import Device
 
         server = self.broker.zmq_url.replace("zmq+tls:", "tcp:")
         self.devices.append(Device(self.devices[-1].address if self.devices else server, **fault))

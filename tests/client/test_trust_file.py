@@ -21,7 +21,7 @@ from ciphermq.errors import (
     RevocationListStale,
     StoreError,
 )
-from support.sealing import DAY_MS, NOW_MS, MemoryAuthority, Party
+from support.security.sealing import DAY_MS, NOW_MS, MemoryAuthority, Party
 
 OURS = MemoryAuthority()
 VERIFIER = OURS.verifier()

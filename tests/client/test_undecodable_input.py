@@ -16,7 +16,7 @@ from ciphermq.crypto.pki.authority import Policy
 from ciphermq.crypto.pki.crl import RevocationList
 from ciphermq.errors import AuthorityError, CertificateError, ConfigError, IdentityError, StoreError
 from ciphermq.server.settings import load_server_settings
-from support.sealing import MemoryAuthority
+from support.security.sealing import MemoryAuthority
 
 DEEP = 100_000
 READERS: dict[str, tuple[Callable[[Path], object], bytes, type[Exception]]] = {

@@ -12,9 +12,9 @@ from ciphermq._common import extensions
 from ciphermq.client import Client, Identity, connect
 from ciphermq.client.identity import bundle, enrol, files
 from ciphermq.errors import NotInstalled
-from support.broker import TIMEOUT, Broker, running_broker
-from support.clients import Join
-from support.deployment import Deployment, now_ms
+from support.queues.broker import TIMEOUT, Broker, running_broker
+from support.queues.clients import Join
+from support.queues.deployment import Deployment, now_ms
 
 pytestmark = pytest.mark.extended
 

@@ -25,13 +25,13 @@ from ciphermq.crypto.pki import crl_file, renewing
 from ciphermq.errors import CertificateError, CipherMQError, ClockWrong, KeyRecordRevoked, TlsFailed
 from ciphermq.server.settings import load_server_settings
 from ciphermq.server.tls_reload import TlsReloader
-from support.adversary_kit import SECRET
-from support.broker import Broker, running_broker
-from support.deployment import Deployment, now_ms
-from support.mounts import project, secret_of
-from support.passing_days import Calendar, calendar
-from support.scheduled import schedule
-from support.self_renewal import (
+from support.machine.mounts import project, secret_of
+from support.machine.passing_days import Calendar, calendar
+from support.queues.broker import Broker, running_broker
+from support.queues.deployment import Deployment, now_ms
+from support.security.adversary_kit import SECRET
+from support.security.scheduled import schedule
+from support.security.self_renewal import (
     DAY_MS,
     ago,
     certificate_of,

@@ -16,9 +16,9 @@ from ciphermq.cluster.demo import cluster
 from ciphermq.cluster.demo.run import ClusterResult
 from ciphermq.cluster.demo.traffic import Confirmation, Traffic
 from ciphermq.errors import UsageError
-from support.demo import processes_in, start
-from support.postgres import required_binaries
-from support.rabbitmq import require_rabbitmq
+from support.rabbit.rabbitmq import require_rabbitmq
+from support.sql.postgres import required_binaries
+from support.user.demo import processes_in, start
 from support.waiting import until
 
 pytestmark = pytest.mark.extended

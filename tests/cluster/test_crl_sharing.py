@@ -34,10 +34,10 @@ from ciphermq.server.server import Server
 from ciphermq.server.settings import load_server_settings
 from ciphermq.testing.processes import free_port
 from ciphermq.transport.dialler import dial
-from support.deployment import Deployment, make_deployment
-from support.odd_certificates import DAY_MS
-from support.postgres import PASSWORD, USER, Postgres, pgbouncer, required_binaries
-from support.server_rig import Client, now_ms
+from support.queues.deployment import Deployment, make_deployment
+from support.queues.server_rig import Client, now_ms
+from support.security.odd_certificates import DAY_MS
+from support.sql.postgres import PASSWORD, USER, Postgres, pgbouncer, required_binaries
 from support.waiting import until_async
 
 pytestmark = pytest.mark.extended

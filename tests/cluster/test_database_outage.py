@@ -30,11 +30,11 @@ from ciphermq.protocol.grouprecord import GroupRecord
 from ciphermq.server.catalog import AtRestKey, PostgresCatalog
 from ciphermq.server.server import Server
 from ciphermq.server.settings import DatabaseSection
-from support.broker import Broker
-from support.deployment import Deployment, make_deployment
-from support.postgres import PASSWORD, USER, DatabaseLink, Postgres, database_link
-from support.rabbitmq import Vhost
-from support.rabbitmq_kit import options
+from cluster.helpers.rabbitmq_kit import options
+from support.queues.broker import Broker
+from support.queues.deployment import Deployment, make_deployment
+from support.rabbit.rabbitmq import Vhost
+from support.sql.postgres import PASSWORD, USER, DatabaseLink, Postgres, database_link
 from support.waiting import until_async
 
 # The first test waits for RabbitMQ's start.

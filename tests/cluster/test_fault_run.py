@@ -15,9 +15,9 @@ import pytest
 from cluster.faults.kinds import KINDS
 from cluster.faults.run import KindResult, Result, plan
 from cluster.faults.steps import Step, read_steps
-from support.postgres import required_binaries
-from support.rabbitmq import require_rabbitmq
-from support.soak import sized
+from support.rabbit.rabbitmq import require_rabbitmq
+from support.sql.postgres import required_binaries
+from support.suite.soak import sized
 
 pytestmark = pytest.mark.extended
 

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 import ciphermq
-from support.cluster_servers import Servers
+from cluster.helpers.cluster_servers import Servers
 
 pytestmark = pytest.mark.extended
 

@@ -12,8 +12,8 @@ from ciphermq.client import connect
 from ciphermq.errors import Unavailable
 from ciphermq.protocol.cmq2.frames import KeyGet
 from cluster.test_crl_sharing import Member
-from support.deployment import make_deployment, now_ms
-from support.postgres import PASSWORD, USER
+from support.queues.deployment import make_deployment, now_ms
+from support.sql.postgres import PASSWORD, USER
 
 pytestmark = pytest.mark.extended
 

@@ -11,7 +11,7 @@ import pytest
 import ciphermq
 from ciphermq.client.client import Client
 from ciphermq.errors import PreconditionFailed, Unavailable, UnknownReceiver, Unroutable
-from support.cluster_servers import Servers
+from cluster.helpers.cluster_servers import Servers
 
 pytestmark = pytest.mark.extended
 

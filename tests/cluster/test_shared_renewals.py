@@ -18,9 +18,9 @@ from ciphermq.server.assembly import assemble
 from ciphermq.server.server import Server
 from ciphermq.server.settings import load_server_settings
 from ciphermq.testing.processes import free_port
-from support.deployment import Deployment, now_ms
-from support.postgres import PASSWORD, USER, Postgres, required_binaries
-from support.self_renewal import DAY_MS, ago, certificate_of, enrolled_deployment, logged
+from support.queues.deployment import Deployment, now_ms
+from support.security.self_renewal import DAY_MS, ago, certificate_of, enrolled_deployment, logged
+from support.sql.postgres import PASSWORD, USER, Postgres, required_binaries
 
 pytestmark = pytest.mark.extended
 

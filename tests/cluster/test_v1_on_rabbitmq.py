@@ -8,8 +8,8 @@ import json
 
 import pytest
 
-from support.cluster_servers import Servers
-from support.v1_clients import Lines, Place, connect
+from cluster.helpers.cluster_servers import Servers
+from support.queues.v1_clients import Lines, Place, connect
 
 pytestmark = [pytest.mark.needs("v1"), pytest.mark.extended]
 

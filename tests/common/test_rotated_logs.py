@@ -12,7 +12,7 @@ from ciphermq._common.audit.entries import Event
 from ciphermq._common.audit.files import TrailFiles, files_in, read_lines
 from ciphermq.server.logs import _QuietRotatingFile
 from ciphermq.server.settings import LoggingSection
-from support.file_changes import CHANGES, FOREIGN, change
+from support.machine.file_changes import CHANGES, FOREIGN, change
 
 pytestmark = pytest.mark.parametrize("how", CHANGES)
 

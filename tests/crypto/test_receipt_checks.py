@@ -9,7 +9,7 @@ from ciphermq.crypto import receipts
 from ciphermq.errors import ReceiptInvalid
 from ciphermq.protocol import grouprecord, keyrecord, receipt
 from ciphermq.protocol.receipt import SettledRange
-from support.sealing import BATCH_ID, NOW_MS, MemoryAuthority, Party
+from support.security.sealing import BATCH_ID, NOW_MS, MemoryAuthority, Party
 
 OURS = MemoryAuthority()
 BOB = OURS.party("bob")

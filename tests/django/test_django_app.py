@@ -13,8 +13,8 @@ import pytest
 
 from ciphermq import PostgresInbox, PostgresOutbox
 from ciphermq.testing import TemporaryBroker
-from support.databases import Database, django_settings
-from support.pages import blocks, programs
+from support.sql.databases import Database, django_settings
+from support.user.pages import blocks, programs
 
 pytestmark = pytest.mark.extended
 

@@ -7,8 +7,8 @@ import sys
 
 import pytest
 
-from support.databases import django_settings
-from support.pages import programs
+from support.sql.databases import django_settings
+from support.user.pages import programs
 
 pytestmark = pytest.mark.extended
 

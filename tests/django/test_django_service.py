@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 
 from ciphermq.testing import TemporaryBroker
-from support.databases import django_settings
-from support.pages import programs
+from support.sql.databases import django_settings
+from support.user.pages import programs
 
 pytestmark = pytest.mark.extended
 

@@ -14,8 +14,8 @@ from typing import Final, NamedTuple
 from drill.machines import SERVICES
 from drill.shop import SECRET, Shop
 from drill.waiting import until
-from support.pages import ROOT
-from support.prometheus import program
+from support.user.pages import ROOT
+from support.user.prometheus import program
 
 _RULES: Final = ROOT / "deploy/prometheus-alerts.yaml"
 

@@ -9,7 +9,7 @@ import time
 from pathlib import Path
 from typing import Final
 
-from support.prometheus import program
+from support.user.prometheus import program
 
 MINUTE: Final = 60
 HOUR: Final = 60 * MINUTE

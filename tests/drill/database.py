@@ -11,7 +11,7 @@ from typing import IO, Any, Final
 import asyncpg
 
 from drill.waiting import TIMEOUT
-from support.failover import Pair, Server, replicated
+from support.sql.failover import Pair, Server, replicated
 
 UNAVAILABLE: Final = (
     OSError,

@@ -18,7 +18,7 @@ from drill import outages
 from drill.machines import RETIRED, REVOKED, SERVICES
 from drill.shop import Shop
 from drill.waiting import DrillFailed, until
-from support import runbooks
+from support.user import runbooks
 
 
 async def stolen_client_key(shop: Shop, _: Random, *, has_files: bool) -> None:

@@ -12,8 +12,8 @@ from pathlib import Path
 from typing import Final
 
 from ciphermq.testing.processes import LAUNCH
-from support.pages import ROOT
-from support.postgres import required_binaries
+from support.sql.postgres import required_binaries
+from support.user.pages import ROOT
 
 _BUILD: Final = "import sys; from hatchling.build import build_wheel; build_wheel(sys.argv[1])"
 

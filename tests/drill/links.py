@@ -7,7 +7,7 @@ from contextlib import ExitStack, contextmanager
 
 from anyio.from_thread import start_blocking_portal
 
-from support.lossy_proxy import LossyProxy
+from support.machine.lossy_proxy import LossyProxy
 
 
 class Link:

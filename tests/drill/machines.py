@@ -17,7 +17,7 @@ from drill.clocks import TICK, Clocks
 from drill.installation import Installation
 from drill.variants import UNCHANGED, Variant
 from drill.waiting import TIMEOUT, DrillFailed
-from support.systemd import USER
+from support.user.systemd import USER
 
 SERVICES: Final = ("shop", "billing", "shipping")
 SUBSCRIPTION: Final = "shipping/topic:orders"

@@ -12,7 +12,7 @@ from typing import Final
 from drill.checks import HOPS
 from drill.clocks import MINUTE
 from drill.shop import Shop
-from support import runbooks
+from support.user import runbooks
 
 _PAGE: Final = "runbooks/service-database"
 _PAGE_URL: Final = "postgresql://db.example.org/"

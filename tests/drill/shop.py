@@ -26,8 +26,8 @@ from drill.machines import SERVICES, SUBSCRIPTION, CommandFailed, Site
 from drill.nodes import Nodes
 from drill.units import Unit
 from drill.waiting import until
-from support.failover import Pair
-from support.postgres import PASSWORD, USER
+from support.sql.failover import Pair
+from support.sql.postgres import PASSWORD, USER
 
 SECRET: Final = "confidential-teapot"
 """Every message of the shop contains this text."""

@@ -16,7 +16,7 @@ from drill.rounds import ON_ONE_BROKER, play, unexpected_exits
 from drill.shop import SECRET, running
 from drill.variants import Variant
 from drill.waiting import until
-from support.pages import commands, section
+from support.user.pages import commands, section
 
 pytestmark = pytest.mark.extended
 

@@ -7,7 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 import psycopg
 import pytest
 
-from support.failover import Server, replicated
+from support.sql.failover import Server, replicated
 from support.waiting import until
 
 pytestmark = [pytest.mark.slow, pytest.mark.extended]

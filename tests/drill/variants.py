@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from drill import ledger
-from support.pages import ROOT
+from support.user.pages import ROOT
 
 _HANDLER: Final = "@service.handler("
 _LEDGER: Final = {"shop.py": "send_bookings(service, app)", "billing.py": "enter_bookings(service)"}

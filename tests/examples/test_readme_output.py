@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from support.postgres import required_binaries
+from support.sql.postgres import required_binaries
 
 ROOT = Path(__file__).resolve().parents[2]
 

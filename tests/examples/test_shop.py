@@ -8,8 +8,8 @@ import sys
 
 import pytest
 
-from support.pages import ROOT
-from support.postgres import required_binaries
+from support.sql.postgres import required_binaries
+from support.user.pages import ROOT
 
 pytestmark = pytest.mark.extended
 

@@ -9,11 +9,11 @@ from pathlib import Path
 
 import pytest
 
-from support.pages import ROOT, programs
-from support.postgres import required_binaries
-from support.rabbitmq import require_rabbitmq
-from support.softhsm import require as require_softhsm
-from support.terminals import Terminals
+from support.rabbit.rabbitmq import require_rabbitmq
+from support.security.softhsm import require as require_softhsm
+from support.sql.postgres import required_binaries
+from support.user.pages import ROOT, programs
+from support.user.terminals import Terminals
 
 
 @pytest.fixture

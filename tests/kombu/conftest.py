@@ -7,16 +7,17 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from kombu_connections import Connect
 
 import ciphermq.kombu  # noqa: F401 - a test may import too little of Kombu
 from ciphermq import sync
 from ciphermq.kombu import arguments
 from ciphermq.server.settings import AccessRule
 from kombu import Connection
-from support.background import background_broker
-from support.broker import Broker
-from support.deployment import Deployment, make_deployment
-from support.engines import (
+from support.queues.background import background_broker
+from support.queues.broker import Broker
+from support.queues.deployment import Deployment, make_deployment
+from support.queues.engines import (
     Engine,
     blue,
     cluster_cleanup,
@@ -26,7 +27,6 @@ from support.engines import (
     rabbitmq,
     rabbitmq_shared,
 )
-from support.kombu_connections import Connect
 
 __all__ = [
     "blue",

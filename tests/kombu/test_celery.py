@@ -13,11 +13,11 @@ from pathlib import Path
 
 import pytest
 
-from support.background import background_broker
-from support.broker import Broker
-from support.deployment import make_deployment
-from support.engines import Engine
-from support.pages import blocks
+from support.queues.background import background_broker
+from support.queues.broker import Broker
+from support.queues.deployment import make_deployment
+from support.queues.engines import Engine
+from support.user.pages import blocks
 
 pytestmark = [
     pytest.mark.both_engines,

@@ -7,11 +7,11 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+from celery_apps import Application, application
+from kombu_connections import SOON, wait_until
 
 from ciphermq.testing import TemporaryBroker
-from support.celery_apps import Application, application
-from support.kombu_connections import SOON, wait_until
-from support.pages import programs
+from support.user.pages import programs
 
 pytestmark = pytest.mark.extended
 

@@ -20,6 +20,7 @@ from celery.app.trace import build_tracer
 from celery.concurrency.solo import TaskPool
 from celery.exceptions import TimeLimitExceeded
 from celery.utils.imports import symbol_by_name
+from kombu_connections import SOON
 from sqlalchemy import create_engine, orm, text
 
 from ciphermq import PostgresInbox, PostgresOutbox
@@ -30,8 +31,7 @@ from ciphermq.kombu.tasks import TransactionalTask
 from ciphermq.testing import TemporaryBroker
 from ciphermq.testing.processes import free_port
 from kombu import Exchange
-from support.databases import Database, url_of
-from support.kombu_connections import SOON
+from support.sql.databases import Database, url_of
 
 pytestmark = pytest.mark.extended
 

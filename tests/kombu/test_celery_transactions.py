@@ -13,6 +13,8 @@ from typing import Any
 import psycopg
 import pytest
 from celery import Celery
+from celery_apps import Application, application
+from kombu_connections import SOON, wait_until
 
 from ciphermq import PostgresOutbox, Receipts
 from ciphermq.errors import BatchTooLarge, UsageError
@@ -20,10 +22,8 @@ from ciphermq.kombu import celery_hooks
 from ciphermq.kombu.tasks import TransactionalTask
 from ciphermq.testing import TemporaryBroker
 from kombu import Connection
-from support.celery_apps import Application, application
-from support.databases import Database, django_settings
-from support.kombu_connections import SOON, wait_until
-from support.pages import programs
+from support.sql.databases import Database, django_settings
+from support.user.pages import programs
 
 pytestmark = [pytest.mark.slow, pytest.mark.extended]
 

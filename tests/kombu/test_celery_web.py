@@ -7,13 +7,13 @@ from concurrent.futures import ThreadPoolExecutor
 
 import httpx
 import pytest
+from celery_apps import Application, application
+from kombu_connections import SOON, wait_until
 
 from ciphermq.testing.processes import free_port
-from support.background import background_broker
-from support.broker import Broker
-from support.celery_apps import Application, application
-from support.deployment import Deployment
-from support.kombu_connections import SOON, wait_until
+from support.queues.background import background_broker
+from support.queues.broker import Broker
+from support.queues.deployment import Deployment
 
 pytestmark = pytest.mark.extended
 

@@ -7,10 +7,10 @@ from pathlib import Path
 
 import pytest
 from celery import Celery
+from celery_apps import Application, application
+from kombu_connections import SOON, Connect, wait_until
 
-from support.broker import Broker
-from support.celery_apps import Application, application
-from support.kombu_connections import SOON, Connect, wait_until
+from support.queues.broker import Broker
 
 pytestmark = pytest.mark.extended
 

@@ -10,6 +10,7 @@ from typing import Any
 
 import msgspec
 import pytest
+from kombu_connections import SOON, Connect, drained, wait_until
 
 from ciphermq import sync
 from ciphermq._common import limits
@@ -19,9 +20,8 @@ from ciphermq.protocol import ids
 from ciphermq.protocol.topology import DeadInfo
 from ciphermq.server.consuming import ConsumerHandler
 from kombu import Connection, Consumer, Exchange, Producer, Queue
-from support.broker import Broker
-from support.deployment import Deployment
-from support.kombu_connections import SOON, Connect, drained, wait_until
+from support.queues.broker import Broker
+from support.queues.deployment import Deployment
 
 pytestmark = pytest.mark.extended
 

@@ -7,11 +7,11 @@ from unittest import mock
 from uuid import NAMESPACE_OID, uuid3
 
 import pytest
+from kombu_connections import SOON, Connect, wait_until
 
 from ciphermq._common import limits
 from ciphermq.client.sync.loop import called
 from kombu import Consumer, Message, Producer, Queue
-from support.kombu_connections import SOON, Connect, wait_until
 
 pytestmark = pytest.mark.extended
 

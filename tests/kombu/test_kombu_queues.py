@@ -8,12 +8,12 @@ from typing import Any
 import pytest
 from celery import Celery
 from kombu.common import Broadcast
+from kombu_connections import SOON, Connect, drained, wait_until
 
 from ciphermq.errors import AccessRefused, Unroutable, UsageError
 from kombu import Connection, Consumer, Exchange, Producer, Queue
-from support.broker import Broker
-from support.engines import client_only
-from support.kombu_connections import SOON, Connect, drained, wait_until
+from support.queues.broker import Broker
+from support.queues.engines import client_only
 
 pytestmark = [pytest.mark.both_engines, pytest.mark.extended]
 

@@ -11,13 +11,13 @@ from typing import Any
 import pytest
 from celery import Celery
 from kombu.exceptions import OperationalError
+from kombu_connections import SOON, Connect, drained, wait_until
 
 from ciphermq._common import limits
 from ciphermq.testing import TemporaryBroker
 from kombu import Connection, Consumer, Producer, Queue
-from support.broker import Broker
 from support.garbage import collect_garbage
-from support.kombu_connections import SOON, Connect, drained, wait_until
+from support.queues.broker import Broker
 
 
 def client_threads() -> set[threading.Thread]:

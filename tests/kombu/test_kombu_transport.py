@@ -11,6 +11,7 @@ from typing import Any
 
 import pytest
 from kombu.exceptions import ChannelError, OperationalError
+from kombu_connections import Connect, drained, wait_until
 
 import ciphermq.kombu  # noqa: F401 - a test may import too little of Kombu
 from ciphermq import sync
@@ -21,11 +22,10 @@ from ciphermq.protocol.envelope import Header
 from ciphermq.server.publishing import PublishHandler
 from ciphermq.testing.processes import free_port
 from kombu import Connection, Consumer, Exchange, Producer, Queue
-from support.background import background_broker
-from support.broker import Broker
-from support.deployment import Deployment, make_deployment
-from support.engines import client_only
-from support.kombu_connections import Connect, drained, wait_until
+from support.queues.background import background_broker
+from support.queues.broker import Broker
+from support.queues.deployment import Deployment, make_deployment
+from support.queues.engines import client_only
 
 pytestmark = pytest.mark.both_engines
 

@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 
 from ciphermq.cli.main import run
-from support.background import background_broker
-from support.deployment import make_deployment
-from support.pages import blocks
+from support.queues.background import background_broker
+from support.queues.deployment import make_deployment
+from support.user.pages import blocks
 
 pytestmark = pytest.mark.extended
 

@@ -15,10 +15,10 @@ import pytest
 import ciphermq
 from ciphermq.testing import TemporaryBroker
 from ciphermq.testing.processes import free_port
-from support.databases import Database
-from support.pages import commands, programs
-from support.postgres import PASSWORD, USER, Postgres, required_binaries
-from support.terminals import Terminals
+from support.sql.databases import Database
+from support.sql.postgres import PASSWORD, USER, Postgres, required_binaries
+from support.user.pages import commands, programs
+from support.user.terminals import Terminals
 
 pytestmark = pytest.mark.extended
 

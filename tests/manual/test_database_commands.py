@@ -13,9 +13,9 @@ from sqlalchemy import NullPool, create_engine, inspect, text
 
 from ciphermq import Service
 from ciphermq.testing import TemporaryBroker
-from support.databases import Database
-from support.pages import blocks, commands, section
-from support.postgres import required_binaries
+from support.sql.databases import Database
+from support.sql.postgres import required_binaries
+from support.user.pages import blocks, commands, section
 
 pytestmark = pytest.mark.extended
 with_sqlite = pytest.mark.skipif(

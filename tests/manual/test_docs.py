@@ -15,7 +15,7 @@ import pytest
 import typer.main
 
 from ciphermq.client.v1_peers import V1Peers
-from support.pages import section
+from support.user.pages import section
 
 ROOT = Path(__file__).resolve().parents[2]
 PAGES = sorted([*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md"), *ROOT.glob("examples/*/*.md")])

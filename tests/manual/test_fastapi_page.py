@@ -12,7 +12,7 @@ import httpx
 import pytest
 
 from ciphermq.testing import TemporaryBroker
-from support.pages import programs
+from support.user.pages import programs
 
 pytestmark = pytest.mark.extended
 

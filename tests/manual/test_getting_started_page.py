@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 
 from ciphermq.testing.processes import free_port
-from support.pages import ROOT, commands, programs
-from support.terminals import Terminals
+from support.user.pages import ROOT, commands, programs
+from support.user.terminals import Terminals
 
 BROKER_READY, SERVICE_READY = "ciphermq ready on", "the service is ready"
 

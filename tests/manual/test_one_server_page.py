@@ -18,14 +18,14 @@ from pathlib import Path
 
 import httpx
 import pytest
+from machines import TIMEOUT, Machines
 
 from ciphermq.cli.main import run
 from ciphermq.client.identity.identity import Identity
 from ciphermq.crypto.pki import dates
 from ciphermq.testing.processes import CommandProcess, free_port
-from support.machines import TIMEOUT, Machines
-from support.pages import commands, programs
-from support.systemd import USER, environment_of, verified
+from support.user.pages import commands, programs
+from support.user.systemd import USER, environment_of, verified
 
 PAGE = "operations/one-server"
 COMMANDS = commands(PAGE, "Install")

@@ -16,10 +16,10 @@ from ciphermq.cli.main import run
 from ciphermq.crypto.pki.dates import DAY_MS
 from ciphermq.errors import CertificateKeyChanged, CipherMQError
 from ciphermq.testing.processes import CommandProcess
-from support import pages
-from support.background import background_broker
-from support.deployment import Deployment, make_deployment, now_ms
-from support.pages import ROOT
+from support.queues.background import background_broker
+from support.queues.deployment import Deployment, make_deployment, now_ms
+from support.user import pages
+from support.user.pages import ROOT
 
 pytestmark = pytest.mark.extended
 

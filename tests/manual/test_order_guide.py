@@ -11,9 +11,9 @@ import pytest
 
 from ciphermq import sync
 from ciphermq.testing import TemporaryBroker
-from support.databases import Database
-from support.pages import programs
-from support.terminals import Terminals
+from support.sql.databases import Database
+from support.user.pages import programs
+from support.user.terminals import Terminals
 
 pytestmark = pytest.mark.extended
 

@@ -5,11 +5,11 @@ from __future__ import annotations
 import re
 
 import pytest
+from machines import SET_UP, TIMEOUT, Machines, machines
 
 from ciphermq.cli.main import run
 from ciphermq.client.identity.identity import Identity
 from ciphermq.crypto.pki import dates
-from support.machines import SET_UP, TIMEOUT, Machines, machines
 
 pytestmark = pytest.mark.extended
 

@@ -20,11 +20,11 @@ from ciphermq import Message, Receipts, Service
 from ciphermq.cli.main import run
 from ciphermq.client.outbox.postgres import postgres_tables
 from ciphermq.testing import TemporaryBroker
-from support import runbooks
-from support.broker import TIMEOUT
-from support.failover import Server
-from support.pages import DOCS
-from support.postgres import required_binaries
+from support.queues.broker import TIMEOUT
+from support.sql.failover import Server
+from support.sql.postgres import required_binaries
+from support.user import runbooks
+from support.user.pages import DOCS
 from support.waiting import until
 
 pytestmark = [pytest.mark.slow, pytest.mark.extended]

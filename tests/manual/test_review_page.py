@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 
-from support.pages import ROOT, path_of
+from support.user.pages import ROOT, path_of
 
 PAGE = path_of("security/review")
 TEXT = PAGE.read_text(encoding="utf-8")

@@ -15,6 +15,7 @@ from urllib.parse import urlsplit
 
 import pytest
 from cryptography.hazmat.primitives.serialization import Encoding
+from machines import SET_UP, TIMEOUT, Machines, machines
 
 from ciphermq import Identity, Service, deployment, sync
 from ciphermq._common import clock
@@ -29,9 +30,8 @@ from ciphermq.errors import (
     TransportError,
     UntrustedSender,
 )
-from support import runbooks
-from support.machines import SET_UP, TIMEOUT, Machines, machines
-from support.runbooks import running
+from support.user import runbooks
+from support.user.runbooks import running
 from support.waiting import until
 
 __all__ = ["machines"]

@@ -11,8 +11,8 @@ from pathlib import Path
 import pytest
 
 from ciphermq._common.limits import V1_WINDOW
-from support.pages import ROOT, blocks, commands
-from support.terminals import Terminals
+from support.user.pages import ROOT, blocks, commands
+from support.user.terminals import Terminals
 
 pytestmark = pytest.mark.extended
 

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from docs.build_site import build
-from support.pages import DOCS, ROOT
+from support.user.pages import DOCS, ROOT
 
 pytestmark = pytest.mark.extended
 

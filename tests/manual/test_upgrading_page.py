@@ -16,8 +16,8 @@ from ciphermq.client.outbox.sqlite import sqlite_tables as outbox_tables
 from ciphermq.protocol import envelope, grouprecord, keyrecord
 from ciphermq.server.catalog import postgres_schema, sqlite_schema
 from ciphermq.server.journal import format as journal_format
-from support.pages import DOCS, ROOT, section
 from support.released import RELEASES
+from support.user.pages import DOCS, ROOT, section
 
 PAGE = DOCS / "operations/upgrading.md"
 FORMATS = DOCS / "internals/stored-formats.md"

@@ -26,8 +26,8 @@ from bench.pairs import Load
 from bench.peer_brokers import PEERS
 from bench.peers import METRICS, _load
 from ciphermq.errors import UsageError
-from support import softhsm
-from support.postgres import required_binaries
+from support.security import softhsm
+from support.sql.postgres import required_binaries
 
 pytestmark = pytest.mark.extended
 with_nats = pytest.mark.skipif(

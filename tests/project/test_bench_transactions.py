@@ -11,7 +11,7 @@ import pytest
 
 from bench import transactions
 from bench.shops import SYSTEMS
-from support.postgres import required_binaries
+from support.sql.postgres import required_binaries
 
 pytestmark = pytest.mark.extended
 

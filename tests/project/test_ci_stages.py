@@ -8,7 +8,7 @@ import subprocess
 
 import pytest
 
-from support.pages import DOCS, ROOT, section
+from support.user.pages import DOCS, ROOT, section
 
 
 @pytest.fixture

@@ -14,8 +14,8 @@ import pytest
 from ciphermq._common.extensions import Seam, registrations
 from ciphermq._common.installed import needing
 from ciphermq.errors import NotInstalled
-from support.nowhere import NOWHERE, NOWHERE_PORT
-from support.parts import BUILDS_ON, PACKAGE, TESTS
+from support.machine.nowhere import NOWHERE, NOWHERE_PORT
+from support.suite.parts import BUILDS_ON, PACKAGE, TESTS
 from without import copy_without
 
 pytestmark = pytest.mark.extended

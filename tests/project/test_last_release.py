@@ -14,7 +14,7 @@ import pytest
 
 from last_release import REWRITTEN, with_todays_modules
 from support import release_differences
-from support.pages import DOCS
+from support.user.pages import DOCS
 
 pytestmark = pytest.mark.extended
 

@@ -7,7 +7,7 @@ from collections import Counter
 
 import pytest
 
-from support import parts
+from support.suite import parts
 
 
 def test_some_parts_and_the_others_run_each_test_once(request: pytest.FixtureRequest) -> None:

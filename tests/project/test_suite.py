@@ -10,10 +10,10 @@ from pathlib import Path
 
 import pytest
 
-from support import extended
 from support.released import environment
-from support.soak import SOAK
-from support.workers import slow_first
+from support.suite import extended
+from support.suite.soak import SOAK
+from support.suite.workers import slow_first
 
 pytestmark = pytest.mark.extended
 

@@ -20,7 +20,7 @@ from ciphermq.errors import (
 from ciphermq.protocol import envelope
 from ciphermq.protocol.envelope import MAX_TIME_MS, Header, ReceiverRef
 from ciphermq.protocol.suites import Suite
-from support.batches import batches, headers
+from protocol.helpers.batches import batches, headers
 
 HEADER = Header(
     sender="sender_1",

@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 from ciphermq._common import limits
 from ciphermq.errors import BatchTooLarge, BodyRefused, MalformedBatch
 from ciphermq.protocol import body, envelope
-from support.batches import batches
+from protocol.helpers.batches import batches
 
 REFUSED = (MalformedBatch, BatchTooLarge)
 

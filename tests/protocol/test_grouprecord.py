@@ -22,7 +22,7 @@ from ciphermq.protocol.grouprecord import (
     WrappedSecret,
 )
 from ciphermq.protocol.suites import Suite
-from support.batches import client_ids
+from protocol.helpers.batches import client_ids
 
 SECRET = WrappedSecret(Suite.X25519, bytes(range(16)), bytes(80))
 RECORD = GroupRecord(

@@ -15,7 +15,7 @@ from ciphermq.protocol.envelope import (
     encode_header,
 )
 from ciphermq.protocol.suites import Suite
-from support.batches import headers
+from protocol.helpers.batches import headers
 
 LONGEST = {"sender": "s" * 64, "exchange": "e" * 255, "routing_key": "k" * 255}
 

@@ -15,7 +15,7 @@ from ciphermq.protocol import keyrecord, signedrecord
 from ciphermq.protocol.envelope import MAX_TIME_MS
 from ciphermq.protocol.keyrecord import KeyRecord
 from ciphermq.protocol.suites import Suite
-from support.batches import client_ids
+from protocol.helpers.batches import client_ids
 
 CHAIN = (b"certificate",)
 SIGNATURE = b"signature"

@@ -5,8 +5,8 @@ from contextlib import ExitStack
 
 import pytest
 
-from support.proxy import Proxies
-from support.rabbitmq import blue, green, rabbitmq, rabbitmq_alone, rabbitmq_shared
+from support.rabbit.proxy import Proxies
+from support.rabbit.rabbitmq import blue, green, rabbitmq, rabbitmq_alone, rabbitmq_shared
 from support.released import released
 
 __all__ = ["blue", "green", "rabbitmq", "rabbitmq_alone", "rabbitmq_shared", "released"]

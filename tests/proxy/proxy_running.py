@@ -6,8 +6,8 @@ import asyncio
 import contextlib
 from pathlib import Path
 
-from support.amqp import Broker, Client, connect
-from support.proxy import Proxy
+from support.rabbit.amqp import Broker, Client, connect
+from support.rabbit.proxy import Proxy
 
 
 async def command(proxy: Proxy, *words: str) -> str:

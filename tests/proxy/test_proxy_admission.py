@@ -17,7 +17,7 @@ from ciphermq.proxy.messages import Closed, Held, MayOpen, ToSupervisor, ToWorke
 from ciphermq.proxy.model import Backend, Configuration, Target
 from ciphermq.proxy.routing import Router
 from ciphermq.proxy.stats.sessions import SessionTotals
-from support.sessions import HEADER, OPEN, START_OK, TUNE_OK, Peer, Rig
+from proxy.helpers.sessions import HEADER, OPEN, START_OK, TUNE_OK, Peer, Rig
 
 ALL = HEADER + START_OK + TUNE_OK + OPEN
 WORKER = 0

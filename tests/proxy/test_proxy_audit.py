@@ -15,8 +15,8 @@ from proxy_running import command, route, said
 from ciphermq.cli.main import run
 from ciphermq.proxy.amqp.properties import user_name
 from ciphermq.testing.processes import free_port
-from support.amqp import Broker, Closed, connect
-from support.proxy import Proxy
+from support.rabbit.amqp import Broker, Closed, connect
+from support.rabbit.proxy import Proxy
 
 pytestmark = pytest.mark.extended
 

@@ -13,7 +13,7 @@ from ciphermq.proxy.admission.auth import (
     encode_request,
 )
 from ciphermq.proxy.admission.requests import ConnectionRequest, Credentials
-from support.auth_service import decode_request, encode_answer
+from proxy.helpers.auth_service import decode_request, encode_answer
 
 
 def opening(

@@ -14,10 +14,10 @@ from typing import Any
 import pytest
 from proxy_running import alive, children
 
-from support import crowd, small_broker
-from support.proxy import Proxy
-from support.rabbitmq import wait_until
-from support.soak import sized
+from proxy.helpers import crowd, small_broker
+from support.rabbit.proxy import Proxy
+from support.rabbit.rabbitmq import wait_until
+from support.suite.soak import sized
 
 pytestmark = pytest.mark.extended
 

@@ -9,8 +9,8 @@ from subprocess import TimeoutExpired
 import pika
 import pytest
 
-from support.proxy import Proxy
-from support.rabbitmq import wait_until
+from support.rabbit.proxy import Proxy
+from support.rabbit.rabbitmq import wait_until
 
 pytestmark = pytest.mark.extended
 

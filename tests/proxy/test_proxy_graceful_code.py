@@ -11,7 +11,7 @@ import pytest
 from proxy_running import said
 
 from ciphermq.testing.processes import free_port
-from support.amqp import Broker, connect
+from support.rabbit.amqp import Broker, connect
 from support.waiting import until_async
 
 pytestmark = pytest.mark.extended

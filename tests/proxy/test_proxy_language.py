@@ -23,9 +23,9 @@ from proxy_running import command, route, said
 from ciphermq.proxy.amqp import methods
 from ciphermq.proxy.control.commands import RULES, help_text
 from ciphermq.testing.processes import free_port
-from support.amqp import Broker, Closed, connect
-from support.certificates import Certificates
-from support.proxy import Proxy
+from support.rabbit.amqp import Broker, Closed, connect
+from support.rabbit.proxy import Proxy
+from support.security.certificates import Certificates
 from support.waiting import until_async
 
 pytestmark = pytest.mark.extended

@@ -17,7 +17,7 @@ from ciphermq._common import limits
 from ciphermq._common.telemetry import get_logger
 from ciphermq.errors import ConfigError
 from ciphermq.proxy.supervisor.logs import OFF, LogLines, LogWriter
-from support.rabbitmq import wait_until
+from support.rabbit.rabbitmq import wait_until
 
 log = get_logger("proxy.tested")
 

@@ -11,8 +11,8 @@ from pamqp import commands, frame
 from proxy_running import command, connected_to_both, route, said
 
 from ciphermq.testing.processes import free_port
-from support.amqp import HEADER, Broker, Closed, body, connect, read_method
-from support.proxy import Proxies, Proxy
+from support.rabbit.amqp import HEADER, Broker, Closed, body, connect, read_method
+from support.rabbit.proxy import Proxies, Proxy
 from support.waiting import until_async
 
 pytestmark = pytest.mark.extended

@@ -10,8 +10,8 @@ from itertools import pairwise
 import pytest
 
 from ciphermq.proxy.supervisor.numbering import SessionNumbers
-from support.amqp import Broker, connect
-from support.proxy import Proxy
+from support.rabbit.amqp import Broker, connect
+from support.rabbit.proxy import Proxy
 
 pytestmark = pytest.mark.extended
 

@@ -9,8 +9,8 @@ import pytest
 from proxy_running import command, connected_to_both, route
 
 from ciphermq.testing.processes import free_port
-from support.amqp import Broker
-from support.proxy import Proxy
+from support.rabbit.amqp import Broker
+from support.rabbit.proxy import Proxy
 
 pytestmark = pytest.mark.extended
 

@@ -16,8 +16,8 @@ from proxy_running import alive, children, command, route, said
 from ciphermq.errors import ProxyError
 from ciphermq.proxy.messages import DoVhost
 from ciphermq.proxy.supervisor.takeover import Takeover
-from support.amqp import Broker, Client, connect
-from support.proxy import Proxy
+from support.rabbit.amqp import Broker, Client, connect
+from support.rabbit.proxy import Proxy
 from support.waiting import until_async
 
 pytestmark = pytest.mark.extended

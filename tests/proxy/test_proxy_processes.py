@@ -19,9 +19,9 @@ from ciphermq.proxy.amqp import methods
 from ciphermq.proxy.ipc import MessagePipe
 from ciphermq.proxy.messages import Taken, TakeOver
 from ciphermq.proxy.supervisor.takeover import Takeover, handover_path
-from support.amqp import Broker, Closed, connect
-from support.proxy import Proxies, Proxy
-from support.soak import soak_only
+from support.rabbit.amqp import Broker, Closed, connect
+from support.rabbit.proxy import Proxies, Proxy
+from support.suite.soak import soak_only
 from support.waiting import until_async
 
 

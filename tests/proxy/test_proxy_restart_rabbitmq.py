@@ -15,9 +15,9 @@ import pytest
 from applications import at_work
 from proxy_running import alive, children, command
 
-from support.proxy import Proxy
-from support.rabbitmq import Node
-from support.traffic import Consumer, Publisher
+from proxy.helpers.traffic import Consumer, Publisher
+from support.rabbit.proxy import Proxy
+from support.rabbit.rabbitmq import Node
 from support.waiting import until_async
 
 pytestmark = pytest.mark.extended

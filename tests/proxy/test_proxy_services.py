@@ -18,10 +18,10 @@ from proxy_running import command, connected_to_both, route, said
 
 from ciphermq.proxy.stats.counts import MEMBERS
 from ciphermq.testing.processes import free_port
-from support.amqp import Broker, Closed, body, connect
-from support.auth_service import decode_request, encode_answer
-from support.certificates import Certificates
-from support.proxy import Proxies, Proxy
+from proxy.helpers.auth_service import decode_request, encode_answer
+from support.rabbit.amqp import Broker, Closed, body, connect
+from support.rabbit.proxy import Proxies, Proxy
+from support.security.certificates import Certificates
 from support.waiting import until_async
 
 pytestmark = pytest.mark.extended

@@ -15,8 +15,8 @@ from ciphermq.proxy.admission import shared
 from ciphermq.proxy.admission.shared import SharedRouter
 from ciphermq.proxy.changes import AddBackend, AddFarm, Map
 from ciphermq.proxy.model import Backend, Configuration, Farm, Target
-from support.amqp import Broker, Client, Closed, connect
-from support.proxy import Proxies, Proxy
+from support.rabbit.amqp import Broker, Client, Closed, connect
+from support.rabbit.proxy import Proxies, Proxy
 from support.waiting import until_async
 
 

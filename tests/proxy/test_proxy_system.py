@@ -20,9 +20,9 @@ from ciphermq.errors import ListenFailed
 from ciphermq.proxy.main import default_control, default_workers
 from ciphermq.proxy.supervisor.process import claim_control, process_now, raise_open_files
 from ciphermq.testing.rabbitmq import descendants
-from support.amqp import Broker, connect
-from support.proxy import Proxy
-from support.terminal import Terminal
+from support.rabbit.amqp import Broker, connect
+from support.rabbit.proxy import Proxy
+from support.user.terminal import Terminal
 from support.waiting import until_async
 
 pytestmark = pytest.mark.extended

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from ciphermq.cli.main import run
-from support.systemd import USER, verified
+from support.user.systemd import USER, verified
 
 
 def test_install_writes_the_unit_and_prints_the_commands_that_start_it(

@@ -12,8 +12,8 @@ from pathlib import Path
 import pytest
 from proxy_running import children, command, route, said
 
-from support.amqp import Broker, connect
-from support.proxy import Proxy
+from support.rabbit.amqp import Broker, connect
+from support.rabbit.proxy import Proxy
 from support.released import TODAY
 from support.waiting import until_async
 

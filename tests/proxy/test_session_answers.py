@@ -14,8 +14,8 @@ from ciphermq.proxy.amqp.properties import read_close, read_start_ok
 from ciphermq.proxy.amqp.tuning import Tune, read_tune, with_tune
 from ciphermq.proxy.model import Configuration, ProxyTimeouts, Target
 from ciphermq.proxy.session.deadline import Timer
-from support.languages import LANGUAGES, language
-from support.sessions import Peer, Rig, frame, method, open_, start_ok, text, tune_ok
+from proxy.helpers.sessions import Peer, Rig, frame, method, open_, start_ok, text, tune_ok
+from support.rabbit.languages import LANGUAGES, language
 
 HEADER = methods.PROTOCOL_HEADER
 START, TUNE = methods.start("PLAIN"), methods.TUNE

@@ -14,7 +14,7 @@ from ciphermq.proxy.model import Backend, Configuration, Farm, Target
 from ciphermq.proxy.session.greeting import Greeting
 from ciphermq.proxy.session.proxy_header import ClientAddress, write
 from ciphermq.testing.processes import free_port
-from support.sessions import (
+from proxy.helpers.sessions import (
     CAPABLE,
     HEADER,
     OPEN,

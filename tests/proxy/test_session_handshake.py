@@ -19,7 +19,7 @@ from ciphermq.proxy.amqp.frames import Frame
 from ciphermq.proxy.model import Backend, ProxyTimeouts
 from ciphermq.proxy.session.client_handshake import HandshakeBytes
 from ciphermq.testing.processes import free_port
-from support.sessions import (
+from proxy.helpers.sessions import (
     CAPABLE,
     HEADER,
     OPEN,

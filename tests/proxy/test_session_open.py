@@ -17,7 +17,7 @@ from ciphermq.proxy.amqp.frames import Frame
 from ciphermq.proxy.model import ProxyTimeouts
 from ciphermq.proxy.session.endpoint import PACED, UnsentBytes
 from ciphermq.proxy.session.session import ProxySession
-from support.sessions import (
+from proxy.helpers.sessions import (
     HEADER,
     OPEN,
     START_OK,

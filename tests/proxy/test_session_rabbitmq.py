@@ -9,8 +9,8 @@ import pytest
 
 from ciphermq.proxy.amqp import methods, properties
 from ciphermq.proxy.model import Backend
-from support.rabbitmq import Node
-from support.sessions import CAPABLE, HEADER, TUNE_OK, Peer, Rig, open_, start_ok
+from proxy.helpers.sessions import CAPABLE, HEADER, TUNE_OK, Peer, Rig, open_, start_ok
+from support.rabbit.rabbitmq import Node
 
 pytestmark = pytest.mark.extended
 

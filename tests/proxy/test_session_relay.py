@@ -11,8 +11,8 @@ import pytest
 
 from ciphermq.proxy import compiled
 from ciphermq.proxy.amqp import methods
-from support.languages import LANGUAGES, language
-from support.sessions import Rig, frame, method
+from proxy.helpers.sessions import Rig, frame, method
+from support.rabbit.languages import LANGUAGES, language
 
 PUBLISH = method(40, b"\0\0\0\5queue\0", channel=1, of=60)
 MESSAGE = PUBLISH + frame(2, 1, bytes(14)) + frame(3, 1, b"a body")

@@ -28,8 +28,7 @@ from ciphermq.proxy.model import (
 from ciphermq.proxy.session.endpoint import Endpoint, UnsentBytes
 from ciphermq.proxy.session.proxy_header import SIGNATURE, ClientAddress, write
 from ciphermq.proxy.session.tls import TlsContexts
-from support.certificates import Certificates
-from support.sessions import (
+from proxy.helpers.sessions import (
     HEADER,
     OPEN,
     START_OK,
@@ -39,6 +38,7 @@ from support.sessions import (
     frame,
     start_ok,
 )
+from support.security.certificates import Certificates
 
 ALL = HEADER + START_OK + TUNE_OK + OPEN
 SOON = 0.2

@@ -12,8 +12,8 @@ from ciphermq.errors import ConfigError, NotInstalled
 from ciphermq.server.assembly import assemble
 from ciphermq.server.settings import load_server_settings
 from ciphermq.server.storage.move_note import EngineKind, MoveFile, MoveNote, MoveStep
-from support.deployment import make_deployment
-from support.nowhere import NOWHERE
+from support.machine.nowhere import NOWHERE
+from support.queues.deployment import make_deployment
 
 
 @pytest.fixture

@@ -24,7 +24,7 @@ from ciphermq.client.outbox.base import store_of
 from ciphermq.client.outbox.recovery.cancelling import SentCopy
 from ciphermq.errors import NoReceipt
 from ciphermq.protocol import ids
-from support.printed_commands import paste, printed
+from support.user.printed_commands import paste, printed
 from support.waiting import until
 
 ROOT = Path(__file__).resolve().parents[2]

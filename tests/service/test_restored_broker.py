@@ -12,7 +12,7 @@ from ciphermq.cli.main import run
 from ciphermq.server.storage.marker import last_loss
 from ciphermq.testing.processes import TemporaryDeployment, free_port
 from ciphermq.testing.services import ServiceThread
-from support.services import bill, billing_service, invoices, place
+from support.queues.services import bill, billing_service, invoices, place
 from support.waiting import until
 
 

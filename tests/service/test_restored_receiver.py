@@ -12,9 +12,9 @@ from msgspec.structs import replace
 from ciphermq import Inbox, PostgresInbox
 from ciphermq.client.receiving.acks import AckFlusher
 from ciphermq.client.receiving.seen_numbers import SeenStreams, Sighting
-from support.arrivals import arrival
-from support.failover import Server
-from support.services import bill, billing_service, count_of, invoices, place
+from support.queues.arrivals import arrival
+from support.queues.services import bill, billing_service, count_of, invoices, place
+from support.sql.failover import Server
 from support.waiting import until
 
 

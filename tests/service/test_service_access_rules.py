@@ -12,9 +12,9 @@ import pytest
 from ciphermq import Service, sync
 from ciphermq.errors import AccessRefused
 from ciphermq.testing.services import ServiceThread, wait_while
-from support.background import background_broker
-from support.deployment import make_deployment
-from support.pages import DOCS, section
+from support.queues.background import background_broker
+from support.queues.deployment import make_deployment
+from support.user.pages import DOCS, section
 from support.waiting import until
 
 pytestmark = pytest.mark.extended

@@ -18,7 +18,7 @@ from sqlalchemy import Column, Integer, MetaData, Table, create_engine, inspect,
 
 from ciphermq import Service
 from ciphermq._common import old_alembic
-from support.pages import programs
+from support.user.pages import programs
 
 pytestmark = pytest.mark.extended
 

@@ -9,7 +9,7 @@ import pytest
 
 from ciphermq.client.connection.reconnect import ReconnectingConnection
 from ciphermq.client.receiving.consuming.consumer import QueueSubscription
-from support.services import Order, bill, billing_service, invoices, place
+from support.queues.services import Order, bill, billing_service, invoices, place
 from support.waiting import until
 
 pytestmark = pytest.mark.extended

@@ -18,7 +18,7 @@ from ciphermq.service.attempt_counts import CrashIsolation, MessageHistory
 from ciphermq.service.backoff import HandlerBackoff
 from ciphermq.service.calls import worker
 from ciphermq.testing import InlineBroker
-from support.services import Order, bill, billing_service, invoices, place
+from support.queues.services import Order, bill, billing_service, invoices, place
 from support.waiting import until
 
 HOUR = 3600

@@ -20,9 +20,9 @@ from ciphermq.client.receiving.calls import shared_transactions
 from ciphermq.errors import UsageError
 from ciphermq.service.calls import worker
 from ciphermq.service.orm import uncommitted_sends
-from support.handler_stacks import STACKS, Stack
-from support.service_processes import started
-from support.services import Order, bill, billing_service, dead_letters, invoices, place
+from service.helpers.handler_stacks import STACKS, Stack
+from service.helpers.service_processes import started
+from support.queues.services import Order, bill, billing_service, dead_letters, invoices, place
 from support.waiting import until
 
 pytestmark = pytest.mark.extended

@@ -26,7 +26,7 @@ from ciphermq.client.sqlite import SqliteStore
 from ciphermq.errors import StoreError, UsageError
 from ciphermq.service.sqlite import handler_queue
 from ciphermq.testing import InlineBroker
-from support.databases import django_connection
+from support.sql.databases import django_connection
 from support.waiting import until
 
 pytestmark = pytest.mark.extended

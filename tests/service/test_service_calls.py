@@ -19,7 +19,15 @@ from ciphermq import Message, PostgresInbox, Requeue
 from ciphermq.client.receiving.calls import conflicts, handling
 from ciphermq.errors import UsageError
 from ciphermq.service.postgres.database import PostgresDatabase
-from support.services import Order, bill, billing_service, count_of, dead_letters, invoices, place
+from support.queues.services import (
+    Order,
+    bill,
+    billing_service,
+    count_of,
+    dead_letters,
+    invoices,
+    place,
+)
 from support.waiting import until
 
 pytestmark = pytest.mark.extended

@@ -20,10 +20,10 @@ from ciphermq.service.claims import holder, table
 from ciphermq.service.claims.table import Claim
 from ciphermq.service.postgres.claims import PostgresClaims
 from ciphermq.service.sqlite.claims import SqliteClaims
-from support.databases import url_of
-from support.postgres import PASSWORD
-from support.service_processes import started
-from support.services import Order, count_of, place
+from service.helpers.service_processes import started
+from support.queues.services import Order, count_of, place
+from support.sql.databases import url_of
+from support.sql.postgres import PASSWORD
 from support.waiting import until
 
 KINDS = pytest.mark.parametrize(

@@ -14,8 +14,8 @@ import sqlalchemy
 from ciphermq import Service
 from ciphermq.client.receiving.calls import rebalancing
 from ciphermq.service.call_slots import SERVICE_SPARE_CALLS, CallSlots, HandlerSlots, most_calls
-from support.handler_stacks import Stack
-from support.tenancy import tenant_on
+from service.helpers.handler_stacks import Stack
+from service.helpers.tenancy import tenant_on
 from support.waiting import until_async
 
 pytestmark = pytest.mark.extended

@@ -18,10 +18,10 @@ from ciphermq.client.database.guard import ends_transaction
 from ciphermq.client.database.login import PASSWORD_COMMAND
 from ciphermq.errors import StoreError, UsageError
 from ciphermq.protocol import ids
-from support.databases import url_of
-from support.handler_stacks import Stack, result_of
-from support.postgres import PASSWORD, USER, pgbouncer
-from support.services import Order, bill, billing_service, invoices, place
+from service.helpers.handler_stacks import Stack, result_of
+from support.queues.services import Order, bill, billing_service, invoices, place
+from support.sql.databases import url_of
+from support.sql.postgres import PASSWORD, USER, pgbouncer
 from support.waiting import until
 
 pytestmark = pytest.mark.extended

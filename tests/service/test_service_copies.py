@@ -11,7 +11,7 @@ from ciphermq import Message, Receipts, Service
 from ciphermq.client.receiving import settlements
 from ciphermq.client.receiving.receipts import ReceiptSender
 from ciphermq.service.attempt_counts import FURTHER_COPY, CrashIsolation, MessageHistory
-from support.services import Order, bill, billing_service, invoices, place
+from support.queues.services import Order, bill, billing_service, invoices, place
 from support.waiting import until
 
 pytestmark = pytest.mark.extended

@@ -9,7 +9,7 @@ import pytest
 
 from ciphermq import Message, Service
 from ciphermq.errors import UsageError
-from support.services import Order, billing_service, place
+from support.queues.services import Order, billing_service, place
 
 pytestmark = pytest.mark.extended
 

@@ -16,7 +16,7 @@ from ciphermq import Service
 from ciphermq.errors import UsageError
 from ciphermq.service.typed.decoding import decoder_for
 from ciphermq.service.typed.encoding import encode
-from support.services import Order, bill
+from support.queues.services import Order, bill
 
 
 class Paid(msgspec.Struct, tag=True):

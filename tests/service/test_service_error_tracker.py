@@ -16,8 +16,8 @@ import sys
 import pytest
 
 from ciphermq import Service
-from support.pages import programs
-from support.services import Order, place
+from support.queues.services import Order, place
+from support.user.pages import programs
 from support.waiting import until
 
 pytestmark = pytest.mark.extended

@@ -9,7 +9,7 @@ import pytest
 from sqlalchemy import event
 
 from ciphermq import Service
-from support.handler_stacks import Stack
+from service.helpers.handler_stacks import Stack
 from support.waiting import until
 
 LOGGED = "a hook that follows its commit has failed"

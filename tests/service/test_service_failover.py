@@ -19,10 +19,10 @@ from ciphermq.errors import InboxError, StoreError
 from ciphermq.service.call_slots import CallSlots
 from ciphermq.service.postgres import database as postgres
 from ciphermq.service.postgres import own_pool
-from support.databases import DRIVERS, application
-from support.failover import replicated
-from support.handler_stacks import Stack
-from support.services import place
+from service.helpers.handler_stacks import Stack
+from support.queues.services import place
+from support.sql.databases import DRIVERS, application
+from support.sql.failover import replicated
 from support.waiting import until
 
 pytestmark = pytest.mark.extended

@@ -14,11 +14,11 @@ from ciphermq import Service
 from ciphermq.client.database import shortage
 from ciphermq.service import call_slots
 from ciphermq.service.postgres import own_pool
-from support.databases import url_of
-from support.handler_stacks import Stack
-from support.postgres import pgbouncer
-from support.services import count_of, place
-from support.tenancy import tenant_on
+from service.helpers.handler_stacks import Stack
+from service.helpers.tenancy import tenant_on
+from support.queues.services import count_of, place
+from support.sql.databases import url_of
+from support.sql.postgres import pgbouncer
 from support.waiting import until, until_async
 
 pytestmark = pytest.mark.extended

@@ -10,8 +10,8 @@ from msgspec.structs import replace
 from ciphermq import Inbox, PostgresInbox
 from ciphermq.client.receiving.acks import AckFlusher
 from ciphermq.errors import DuplicateConflict
-from support.arrivals import arrival
-from support.services import Order, bill, billing_service, dead_letters, invoices, place
+from support.queues.arrivals import arrival
+from support.queues.services import Order, bill, billing_service, dead_letters, invoices, place
 from support.waiting import until
 
 pytestmark = pytest.mark.extended

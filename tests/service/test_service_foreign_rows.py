@@ -15,7 +15,7 @@ from ciphermq import Identity, Receipts, Service
 from ciphermq.client.database.operations import query
 from ciphermq.errors import UsageError
 from ciphermq.testing import TemporaryBroker
-from support.services import place
+from support.queues.services import place
 from support.waiting import until
 
 pytestmark = pytest.mark.extended

@@ -19,7 +19,7 @@ from sqlalchemy.orm import declarative_base, scoped_session, sessionmaker
 
 from ciphermq import Service
 from ciphermq.errors import UsageError
-from support.pages import ROOT, programs
+from support.user.pages import ROOT, programs
 
 pytestmark = pytest.mark.extended
 

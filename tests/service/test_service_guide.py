@@ -5,8 +5,8 @@ import subprocess
 import sys
 from types import ModuleType
 
-from support.pages import programs
-from support.services import invoices, place
+from support.queues.services import invoices, place
+from support.user.pages import programs
 from support.waiting import until
 
 PAGE = "services/service"

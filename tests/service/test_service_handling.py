@@ -14,7 +14,15 @@ import pytest
 import ciphermq
 from ciphermq import Message, Receipts, Service
 from ciphermq.errors import UsageError, WaitTimeout
-from support.services import Order, bill, billing_service, count_of, dead_letters, invoices, place
+from support.queues.services import (
+    Order,
+    bill,
+    billing_service,
+    count_of,
+    dead_letters,
+    invoices,
+    place,
+)
 from support.waiting import until
 
 

@@ -10,7 +10,7 @@ import sys
 
 import pytest
 
-from support.services import Order, billing_service, dead_letters, place
+from support.queues.services import Order, billing_service, dead_letters, place
 from support.waiting import until
 
 pytestmark = pytest.mark.extended

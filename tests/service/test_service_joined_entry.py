@@ -11,8 +11,8 @@ import pytest
 from ciphermq import Service
 from ciphermq.client.inbox import postgres_tables
 from ciphermq.errors import BatchTooOld
-from support.handler_stacks import Stack
-from support.services import dead_letters, place
+from service.helpers.handler_stacks import Stack
+from support.queues.services import dead_letters, place
 from support.waiting import until_async
 
 pytestmark = pytest.mark.extended

@@ -18,8 +18,8 @@ from ciphermq import Requeue, Service
 from ciphermq.client.sqlite import SqliteStore
 from ciphermq.errors import StoreError
 from ciphermq.service.sqlite import database as sqlite_database
-from support.databases import django_connection
-from support.services import count_of
+from support.queues.services import count_of
+from support.sql.databases import django_connection
 from support.waiting import until
 
 pytestmark = pytest.mark.extended

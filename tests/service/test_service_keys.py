@@ -7,7 +7,7 @@ import pytest
 from ciphermq import Service
 from ciphermq.client.receiving.acks import AckFlusher
 from ciphermq.errors import UsageError
-from support.services import Order, bill, billing_service, invoices, place
+from support.queues.services import Order, bill, billing_service, invoices, place
 from support.waiting import until
 
 pytestmark = pytest.mark.extended

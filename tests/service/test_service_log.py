@@ -11,8 +11,8 @@ import pytest
 
 from ciphermq import Service
 from ciphermq._common.telemetry.formats import ConsoleFormatter, JsonFormatter
-from support.service_processes import started
-from support.services import place
+from service.helpers.service_processes import started
+from support.queues.services import place
 from support.waiting import until_async
 
 pytestmark = pytest.mark.extended

@@ -11,9 +11,9 @@ import pytest
 
 from ciphermq import Service
 from ciphermq.errors import StoreError
-from support.databases import Database, url_of
-from support.handler_stacks import Stack
-from support.postgres import pgbouncer, shared_postgres
+from service.helpers.handler_stacks import Stack
+from support.sql.databases import Database, url_of
+from support.sql.postgres import pgbouncer, shared_postgres
 
 pytestmark = pytest.mark.extended
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from support.service_processes import started
+from service.helpers.service_processes import started
 
 pytestmark = pytest.mark.extended
 

@@ -15,8 +15,8 @@ from ciphermq.client.outbox.relay.active_relay import ActiveRelay
 from ciphermq.errors import AccessRefused, NotFound
 from ciphermq.protocol import grouprecord
 from ciphermq.server.key_directory import KeyDirectory
-from support import runbooks
-from support.services import Order, bill, billing_service, place
+from support.queues.services import Order, bill, billing_service, place
+from support.user import runbooks
 from support.waiting import until
 
 pytestmark = pytest.mark.extended

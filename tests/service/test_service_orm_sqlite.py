@@ -13,7 +13,7 @@ from sqlalchemy.orm import sessionmaker
 
 from ciphermq import Service
 from ciphermq.errors import UsageError
-from support.databases import django_connection
+from support.sql.databases import django_connection
 
 pytestmark = pytest.mark.extended
 

@@ -28,12 +28,12 @@ from ciphermq.server.engine.embedded.engine import EmbeddedEngine
 from ciphermq.server.session import Session
 from ciphermq.service.outages import is_temporary
 from ciphermq.transport.acceptor import ConnectionAcceptor
-from support.databases import Database, url_of
-from support.lossy_proxy import LossyProxy
-from support.mounts import volume
-from support.postgres import Postgres, required_binaries
-from support.services import count_of, place
-from support.tenancy import ALERT, SILENCE, ProviderProxy, refusal, tenant_on
+from service.helpers.tenancy import ALERT, SILENCE, ProviderProxy, refusal, tenant_on
+from support.machine.lossy_proxy import LossyProxy
+from support.machine.mounts import volume
+from support.queues.services import count_of, place
+from support.sql.databases import Database, url_of
+from support.sql.postgres import Postgres, required_binaries
 from support.waiting import until
 
 pytestmark = pytest.mark.extended

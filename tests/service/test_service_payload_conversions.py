@@ -18,7 +18,7 @@ from ciphermq.errors import UsageError
 from ciphermq.service.typed import comparing
 from ciphermq.service.typed.decoding import decoder_for
 from ciphermq.service.typed.encoding import encode
-from support.generated_payloads import content
+from service.helpers.generated_payloads import content
 
 T = TypeVar("T")
 ID = UUID(int=1)

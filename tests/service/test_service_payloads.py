@@ -23,7 +23,7 @@ from typing_extensions import TypeAliasType, TypedDict
 from ciphermq.errors import UsageError
 from ciphermq.service.typed.decoding import decoder_for, describe_invalid
 from ciphermq.service.typed.encoding import encode
-from support.generated_payloads import content
+from service.helpers.generated_payloads import content
 
 T = TypeVar("T")
 

@@ -9,10 +9,10 @@ from collections import Counter
 
 import pytest
 
-from support import generated_payloads
-from support.generated_payloads import case, content, outcome, sent
+from service.helpers import generated_payloads
+from service.helpers.generated_payloads import case, content, outcome, sent
 from support.released import RELEASE_B3, environment, source_of
-from support.soak import sized
+from support.suite.soak import sized
 
 pytestmark = pytest.mark.extended
 

@@ -8,7 +8,7 @@ import pytest
 
 from ciphermq import Message, Receipts, Service
 from ciphermq.errors import UsageError
-from support.services import Order, bill, billing_service, dead_letters, invoices, place
+from support.queues.services import Order, bill, billing_service, dead_letters, invoices, place
 from support.waiting import until
 
 pytestmark = pytest.mark.extended

@@ -19,9 +19,17 @@ from ciphermq import PostgresInbox, PostgresOutbox, Service
 from ciphermq.errors import InboxError, UsageError
 from ciphermq.service.calls import worker
 from ciphermq.service.postgres import database as postgres
-from support.databases import url_of
-from support.postgres import PASSWORD, database_link
-from support.services import Order, bill, billing_service, count_of, dead_letters, invoices, place
+from support.queues.services import (
+    Order,
+    bill,
+    billing_service,
+    count_of,
+    dead_letters,
+    invoices,
+    place,
+)
+from support.sql.databases import url_of
+from support.sql.postgres import PASSWORD, database_link
 from support.waiting import until
 
 pytestmark = pytest.mark.extended

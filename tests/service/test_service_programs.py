@@ -18,7 +18,7 @@ from fastapi import FastAPI
 from ciphermq import Service
 from ciphermq.errors import KeyMissing
 from ciphermq.testing import TemporaryBroker
-from support.services import Order, dead_letters, place
+from support.queues.services import Order, dead_letters, place
 from support.waiting import until
 
 MODULE = """

@@ -18,11 +18,11 @@ from ciphermq.client.inbox import postgres_tables, sqlite_tables
 from ciphermq.errors import UsageError
 from ciphermq.service import pruning
 from ciphermq.testing import InlineBroker
-from support.handler_stacks import Stack
-from support.printed_commands import paste, printed
-from support.pruning import prune_in_the_past
-from support.service_processes import started
-from support.services import dead_letters
+from service.helpers.handler_stacks import Stack
+from service.helpers.service_processes import started
+from support.queues.services import dead_letters
+from support.sql.pruning import prune_in_the_past
+from support.user.printed_commands import paste, printed
 from support.waiting import until_async
 
 pytestmark = pytest.mark.extended

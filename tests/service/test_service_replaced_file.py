@@ -14,8 +14,8 @@ from ciphermq import Service
 from ciphermq.errors import InboxError, StoreError
 from ciphermq.service import runner
 from ciphermq.testing.services import ServiceThread, wait_while
-from support.databases import django_connection
-from support.services import Order, place
+from support.queues.services import Order, place
+from support.sql.databases import django_connection
 from support.waiting import until
 
 

@@ -11,7 +11,7 @@ import pytest
 from ciphermq import Service
 from ciphermq.client.outbox.postgres import postgres_tables
 from ciphermq.client.outbox.relay import relay
-from support.databases import Database
+from support.sql.databases import Database
 from support.waiting import until, until_async
 
 pytestmark = pytest.mark.extended

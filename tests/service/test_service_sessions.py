@@ -11,8 +11,8 @@ from sqlalchemy.orm import Session, registry, sessionmaker
 
 from ciphermq import Service
 from ciphermq.errors import UsageError
-from support.pages import programs
-from support.services import Order, place
+from support.queues.services import Order, place
+from support.user.pages import programs
 
 pytestmark = pytest.mark.extended
 

@@ -10,8 +10,8 @@ import pytest
 
 from ciphermq import Service
 from ciphermq.errors import Unfinished
-from support.service_processes import started
-from support.services import place
+from service.helpers.service_processes import started
+from support.queues.services import place
 
 pytestmark = pytest.mark.extended
 

@@ -15,7 +15,7 @@ from ciphermq import Service
 from ciphermq.client.receiving.calls import rebalancing, shared_transactions
 from ciphermq.client.receiving.calls.call import HandlerCall
 from ciphermq.client.receiving.consuming.queue_evidence import QueueEvidence
-from support.services import Order, bill, place
+from support.queues.services import Order, bill, place
 from support.waiting import until
 
 pytestmark = pytest.mark.extended

@@ -10,8 +10,8 @@ import pytest
 
 from ciphermq import Service
 from ciphermq.service.sqlite import lock_watch
-from support.handler_stacks import STACKS, Stack
-from support.services import place
+from service.helpers.handler_stacks import STACKS, Stack
+from support.queues.services import place
 from support.waiting import until_async
 
 pytestmark = pytest.mark.extended

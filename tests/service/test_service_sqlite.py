@@ -18,8 +18,8 @@ from fastapi import Depends, FastAPI
 from ciphermq import Inbox, Message, Outbox, Service
 from ciphermq.errors import UsageError
 from ciphermq.service.sqlite import guard
-from support.pages import blocks
-from support.services import Order, bill, billing_service, invoices, place
+from support.queues.services import Order, bill, billing_service, invoices, place
+from support.user.pages import blocks
 
 
 @pytest.mark.parametrize("annotation", [bytes, str, Message])

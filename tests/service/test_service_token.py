@@ -12,9 +12,9 @@ from ciphermq.client.identity import enrol
 from ciphermq.client.identity.tokens import TokenPlan
 from ciphermq.deployment import Deployment
 from ciphermq.service import token_watch
-from support.faulty import put_between
-from support.services import bill, invoices, place
-from support.softhsm import PIN, make_softhsm
+from support.queues.services import bill, invoices, place
+from support.security.faulty import put_between
+from support.security.softhsm import PIN, make_softhsm
 from support.waiting import until_async
 
 pytestmark = pytest.mark.extended

@@ -12,9 +12,9 @@ from ciphermq import Service
 from ciphermq.errors import UsageError
 from ciphermq.testing import InlineBroker
 from ciphermq.testing.processes import free_port
-from support.deployment import make_deployment
+from support.queues.deployment import make_deployment
+from support.queues.services import Order, bill, billing_service, invoices, place
 from support.released import environment
-from support.services import Order, bill, billing_service, invoices, place
 from support.waiting import until
 
 pytestmark = pytest.mark.extended

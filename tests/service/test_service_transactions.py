@@ -20,8 +20,8 @@ from hypothesis import given, settings, strategies
 from ciphermq import Service
 from ciphermq.service.calls import worker
 from ciphermq.testing import InlineBroker
-from support.handler_stacks import STACKS, Stack, result_of
-from support.soak import sized
+from service.helpers.handler_stacks import STACKS, Stack, result_of
+from support.suite.soak import sized
 
 pytestmark = pytest.mark.extended
 

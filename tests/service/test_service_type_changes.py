@@ -14,7 +14,7 @@ import pytest
 from ciphermq import Service
 from ciphermq.service.typed.decoding import decoder_for
 from ciphermq.service.typed.encoding import encode
-from support.pages import commands, programs, section
+from support.user.pages import commands, programs, section
 from support.waiting import until
 
 pytestmark = pytest.mark.extended

@@ -19,7 +19,7 @@ from sqlalchemy.orm import sessionmaker
 from ciphermq import Message, Service
 from ciphermq.errors import UsageError, WaitTimeout
 from ciphermq.testing import TemporaryBroker
-from support.services import Order, billing_service, place
+from support.queues.services import Order, billing_service, place
 from support.waiting import until
 
 pytestmark = pytest.mark.extended

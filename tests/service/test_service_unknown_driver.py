@@ -15,7 +15,7 @@ from ciphermq import PostgresInbox, Service
 from ciphermq.client.database import guard_hooks
 from ciphermq.client.database.private_attributes import WORKING_VERSIONS
 from ciphermq.errors import InboxError
-from support.services import Order
+from support.queues.services import Order
 
 pytestmark = pytest.mark.extended
 

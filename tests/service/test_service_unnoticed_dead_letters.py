@@ -3,7 +3,7 @@
 import pytest
 
 from ciphermq import Message, Service
-from support.services import Order, place
+from support.queues.services import Order, place
 
 pytestmark = pytest.mark.extended
 

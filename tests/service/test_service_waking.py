@@ -14,11 +14,11 @@ from ciphermq.client.outbox import polling
 from ciphermq.client.outbox.postgres import postgres_tables
 from ciphermq.client.outbox.relay.relay import Relay
 from ciphermq.client.outbox.relay.relay_receipts import ReceiptTracker
-from support.databases import url_of
-from support.handler_stacks import Stack
-from support.postgres import pgbouncer
-from support.services import Order, bill, billing_service, place
-from support.sleeping_relay import sleepers
+from service.helpers.handler_stacks import Stack
+from support.queues.services import Order, bill, billing_service, place
+from support.sql.databases import url_of
+from support.sql.postgres import pgbouncer
+from support.sql.sleeping_relay import sleepers
 from support.waiting import until
 
 pytestmark = pytest.mark.extended

@@ -20,9 +20,9 @@ from ciphermq import Message, Service
 from ciphermq.errors import UsageError
 from ciphermq.service.sqlite.claims import SqliteClaims
 from ciphermq.testing import InlineBroker
-from support.databases import django_connection
-from support.handler_stacks import STACKS, Stack
-from support.services import Order, bill, place
+from service.helpers.handler_stacks import STACKS, Stack
+from support.queues.services import Order, bill, place
+from support.sql.databases import django_connection
 from support.waiting import until
 
 

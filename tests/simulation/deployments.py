@@ -16,7 +16,7 @@ from simulation.runtime.process import Machine, Process
 from simulation.runtime.scheduler import Scheduler
 from simulation.runtime.scratch import scratch_directory
 from simulation.runtime.substitutions import substituted
-from support.deployment import Deployment, make_deployment
+from support.queues.deployment import Deployment, make_deployment
 
 
 class _SavedPath(NamedTuple):

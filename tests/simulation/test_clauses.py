@@ -9,7 +9,7 @@ import pytest
 from simulation.checkers import violations
 from simulation.ledger import Ledger
 from simulation.promises import WITH_AN_HONEST_BROKER, WITH_ANY_BROKER, Checker
-from support.threat_model import clauses
+from support.user.threat_model import clauses
 
 SHARED = {
     "read a message": "the_broker_sees_no_plaintext",

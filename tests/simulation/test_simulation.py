@@ -14,7 +14,7 @@ from simulation import features
 from simulation.command import digests, simulate
 from simulation.plan import FAULT_KINDS, plan_of
 from simulation.run import uses_openssl
-from support.soak import sized
+from support.suite.soak import sized
 
 pytestmark = pytest.mark.extended
 

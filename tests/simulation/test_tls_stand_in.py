@@ -20,7 +20,7 @@ from ciphermq.server.settings import load_server_settings
 from ciphermq.transport import tls, tls_errors
 from ciphermq.transport.tls_pump import RECORD, TlsPump
 from simulation.runtime.tls import simulated_tls
-from support.deployment import Deployment, make_deployment, now_ms
+from support.queues.deployment import Deployment, make_deployment, now_ms
 
 DAY_MS = DAY * 1000
 MESSAGE = bytes(range(256)) * (RECORD // 100)

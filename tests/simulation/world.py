@@ -18,7 +18,7 @@ from simulation.runtime.process import Machine, Process
 from simulation.runtime.scheduler import SECOND, Scheduler
 from simulation.runtime.threads import SimulatedPool
 from simulation.timeline import Timeline
-from support.deployment import Deployment
+from support.queues.deployment import Deployment
 
 if TYPE_CHECKING:
     from simulation.applications import Application

@@ -16,7 +16,7 @@ from pathlib import Path
 
 import pytest
 
-from support.workers import one_at_a_time, shared_directory
+from support.suite.workers import one_at_a_time, shared_directory
 
 RELEASED = "4deef4c"
 RELEASE_B1 = "79108110"

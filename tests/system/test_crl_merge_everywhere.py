@@ -24,10 +24,10 @@ from ciphermq.server.settings import load_server_settings
 from ciphermq.server.tls_reload import TlsReloader
 from ciphermq.server.tls_state import renewed_path
 from ciphermq.transport.revoked_peers import is_revoked
-from support import odd_certificates as odd
-from support.deployment import Deployment, make_deployment, now_ms
-from support.mounts import project, secret_of
-from support.self_renewal import ago, certificate_of
+from support.machine.mounts import project, secret_of
+from support.queues.deployment import Deployment, make_deployment, now_ms
+from support.security import odd_certificates as odd
+from support.security.self_renewal import ago, certificate_of
 
 # The CRL in use has number 5, is two days old, and revokes serial 1. The second revokes serial 2.
 # Its number, its age in days; whether it is used then, and which serials are revoked.

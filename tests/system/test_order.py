@@ -8,8 +8,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from support.certificates import Certificates
-from support.shuffle import shuffled
+from support.security.certificates import Certificates
+from support.suite.shuffle import shuffled
 
 
 @pytest.mark.parametrize("test", ["one", "another"])

@@ -31,7 +31,7 @@ from sqlalchemy.orm import sessionmaker
 from ciphermq import Service
 from ciphermq.errors import UsageError
 from ciphermq.testing import InlineBroker, TemporaryBroker
-from support.databases import django_connection
+from support.sql.databases import django_connection
 
 pytestmark = pytest.mark.extended
 

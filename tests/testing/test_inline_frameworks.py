@@ -22,7 +22,7 @@ from sqlalchemy.orm import Session, sessionmaker
 from ciphermq import Service
 from ciphermq.errors import UsageError
 from ciphermq.testing import InlineBroker
-from support.databases import django_connection
+from support.sql.databases import django_connection
 
 CREATE = text("CREATE TABLE IF NOT EXISTS notes (what text)")
 INSERT = text("INSERT INTO notes VALUES (:what)")

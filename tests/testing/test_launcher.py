@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from ciphermq.testing.processes import LAUNCH
-from support.postgres import required_binaries
+from support.sql.postgres import required_binaries
 
 WITHOUT_PRCTL = "import ctypes; ctypes.CDLL = lambda _: object()\n"
 PARENT = """\

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from django.db import connections
 
-from support.databases import django_connection, empty_database
+from support.sql.databases import django_connection, empty_database
 
 
 def test_a_database_loses_all_its_schemas_before_it_is_used_again():

@@ -9,7 +9,7 @@ from contextlib import ExitStack
 import pytest
 
 from ciphermq.testing import postgres
-from support.postgres import Postgres, required_binaries
+from support.sql.postgres import Postgres, required_binaries
 
 pytestmark = pytest.mark.extended
 

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from support.pages import programs
+from support.user.pages import programs
 
 pytestmark = pytest.mark.extended
 

@@ -18,7 +18,7 @@ from ciphermq.transport.frame_connection import FrameConnection
 from ciphermq.transport.listener import ConnectionAcceptor, TcpListener
 from ciphermq.transport.options import LinkOptions
 from ciphermq.transport.tcp_connection import TcpTlsConnection
-from support.certificates import Certificates
+from support.security.certificates import Certificates
 
 
 def pytest_asyncio_loop_factories() -> dict[str, Callable[[], asyncio.AbstractEventLoop]]:

@@ -37,7 +37,7 @@ from ciphermq.protocol.cmq2.frames import (
 from ciphermq.protocol.cmq2.rules import MAX_FRAME
 from ciphermq.transport.options import LinkOptions
 from ciphermq.transport.tls_pump import TlsPump
-from support.certificates import Certificates
+from support.security.certificates import Certificates
 
 QUICK = LinkOptions(frame_timeout=0.4, heartbeat=0.4, write_stall_timeout=0.4, linger=0.2)
 

@@ -12,7 +12,7 @@ import pytest
 
 from ciphermq.errors import ConfigError, ResourceLimit, TransportError
 from ciphermq.transport.listener import ConnectionAcceptor, TcpListener
-from support.certificates import Certificates
+from support.security.certificates import Certificates
 
 
 async def test_a_port_in_use_is_a_config_error(server, certificates: Certificates) -> None:

@@ -12,7 +12,7 @@ import pytest
 from ciphermq.protocol.cmq2.rules import Role
 from ciphermq.transport.tls_errors import explain
 from ciphermq.transport.tls_pump import CHUNK, RECORD, TlsPump
-from support.certificates import Certificates
+from support.security.certificates import Certificates
 
 
 def pumps(client: ssl.SSLContext, server: ssl.SSLContext) -> tuple[TlsPump, TlsPump]:

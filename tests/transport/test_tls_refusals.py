@@ -28,7 +28,7 @@ from ciphermq.protocol.cmq2.frames import Hello
 from ciphermq.transport import tls
 from ciphermq.transport.address import parse_url
 from ciphermq.transport.options import LinkOptions
-from support.certificates import DAY_MS, Certificates
+from support.security.certificates import DAY_MS, Certificates
 
 Refusals = Callable[[], list[str]]
 

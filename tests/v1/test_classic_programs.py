@@ -14,11 +14,11 @@ from typing import NamedTuple
 import pytest
 
 from ciphermq.cli.main import run
-from support.classic import EXCHANGE, KEY, QUEUE, ClassicDeployment
-from support.soak import soak_only
-from support.v1_clients import TLS_1_2, Binding, PipelinedSender, Place, Receiver, Sender
-from support.v1_server import confirmed_acks, receiving, threaded_server, write_config
+from support.queues.v1_clients import TLS_1_2, Binding, PipelinedSender, Place, Receiver, Sender
+from support.suite.soak import soak_only
 from support.waiting import until, until_async
+from v1.helpers.classic import EXCHANGE, KEY, QUEUE, ClassicDeployment
+from v1.helpers.v1_server import confirmed_acks, receiving, threaded_server, write_config
 
 pytestmark = pytest.mark.extended
 

@@ -28,10 +28,10 @@ from ciphermq.v1.protocol import messages as protocol
 from ciphermq.v1.protocol.codec import encode_reply
 from ciphermq.v1.protocol.messages import Command, ErrorReply, InvalidCommand, MessageReply, Reply
 from ciphermq.v1.seal import seal_message
-from support.classic import QUEUE, ClassicDeployment
-from support.v1_certificates import make_certificates
-from support.v1_clients import make_message
-from support.v1_little_server import LittleServer
+from support.queues.v1_clients import make_message
+from v1.helpers.classic import QUEUE, ClassicDeployment
+from v1.helpers.v1_certificates import make_certificates
+from v1.helpers.v1_little_server import LittleServer
 
 PRIVATE = bytes(range(32))
 PUBLIC = bindings.crypto_scalarmult_base(PRIVATE)

@@ -32,10 +32,10 @@ from ciphermq.v1.protocol.messages import (
     InvalidCommand,
     Reply,
 )
-from support import v1_little_server
-from support.classic import EXCHANGE, KEY, QUEUE, ClassicDeployment
-from support.v1_clients import open_message
-from support.v1_little_server import LittleServer
+from support.queues.v1_clients import open_message
+from v1.helpers import v1_little_server
+from v1.helpers.classic import EXCHANGE, KEY, QUEUE, ClassicDeployment
+from v1.helpers.v1_little_server import LittleServer
 
 PRIVATE = bytes(range(32))
 PUBLIC = base64.b64encode(bindings.crypto_scalarmult_base(PRIVATE)).decode()

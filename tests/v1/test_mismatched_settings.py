@@ -11,9 +11,9 @@ from nacl import bindings
 
 from ciphermq._common import limits
 from ciphermq.cli.main import run
-from support.classic import ClassicDeployment
-from support.v1_server import threaded_server, write_config
 from support.waiting import until
+from v1.helpers.classic import ClassicDeployment
+from v1.helpers.v1_server import threaded_server, write_config
 
 pytestmark = pytest.mark.extended
 

@@ -26,11 +26,11 @@ from ciphermq.errors import (
 )
 from ciphermq.v1.client.reader import V1Reader
 from ciphermq.v1.keys import V1Key
-from support.background import background_broker
-from support.broker import Broker, running_broker
-from support.clients import alice, bob, deployment, join, template
-from support.deployment import Deployment
-from support.v1_clients import (
+from support.queues.background import background_broker
+from support.queues.broker import Broker, running_broker
+from support.queues.clients import alice, bob, deployment, join, template
+from support.queues.deployment import Deployment
+from support.queues.v1_clients import (
     Binding,
     PipelinedSender,
     Place,
@@ -398,7 +398,7 @@ def test_a_bad_setting_is_named(
 
 def test_the_key_travels_with_an_exported_identity(deployment: Deployment, tmp_path: Path) -> None:
     from ciphermq.client.identity import bundle, enrol
-    from support.deployment import now_ms
+    from support.queues.deployment import now_ms
 
     key = enable(deployment, "bob")
     text = enrol.export(deployment.identity("bob"))

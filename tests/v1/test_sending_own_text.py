@@ -11,9 +11,9 @@ import pytest
 
 from ciphermq.cli.main import run
 from ciphermq.v1.limits import MAX_V1_TEXT
-from support.classic import ClassicDeployment
-from support.v1_server import threaded_server, write_config
 from support.waiting import until
+from v1.helpers.classic import ClassicDeployment
+from v1.helpers.v1_server import threaded_server, write_config
 
 pytestmark = pytest.mark.extended
 

@@ -1,4 +1,4 @@
-"""The client programs of 1.x in `support.v1_clients` behave as the real ones, over TLS 1.2 and
+"""The client programs of 1.x in `support.queues.v1_clients` behave as the real ones, over TLS 1.2 and
 1.3."""
 
 from __future__ import annotations
@@ -17,8 +17,7 @@ from ciphermq.v1 import message as v1
 from ciphermq.v1 import seal as sealing
 from ciphermq.v1.keys import V1Key
 from ciphermq.v1.message import Dialect
-from support.certificates import Certificates
-from support.v1_clients import (
+from support.queues.v1_clients import (
     TLS_1_2,
     TLS_1_3,
     Binding,
@@ -31,9 +30,10 @@ from support.v1_clients import (
     make_message,
     open_message,
 )
-from support.v1_little_server import LittleServer
-from support.v1_server import receiving
+from support.security.certificates import Certificates
 from support.waiting import until_async
+from v1.helpers.v1_little_server import LittleServer
+from v1.helpers.v1_server import receiving
 
 BINDING = Binding("receiver_1_queue", "CipherMQ_exchange", "receiver_1_key")
 PRIVATE = bytes(range(32))

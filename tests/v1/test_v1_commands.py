@@ -21,11 +21,11 @@ from nacl import bindings
 from ciphermq.cli.main import run
 from ciphermq.testing.processes import free_port
 from ciphermq.v1.keys import V1Key
-from support.deployment import Deployment, make_deployment
-from support.postgres import PASSWORD, USER, shared_postgres
-from support.v1_clients import Binding, Place, Receiver, connect, make_message
-from support.v1_server import threaded_server
+from support.queues.deployment import Deployment, make_deployment
+from support.queues.v1_clients import Binding, Place, Receiver, connect, make_message
+from support.sql.postgres import PASSWORD, USER, shared_postgres
 from support.waiting import until
+from v1.helpers.v1_server import threaded_server
 
 pytestmark = pytest.mark.extended
 

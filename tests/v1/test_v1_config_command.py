@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from ciphermq.cli.main import run
-from support.v1_certificates import make_certificates
+from v1.helpers.v1_certificates import make_certificates
 
 AES_KEY = base64.b64encode(bytes(range(32))).decode()
 

@@ -9,7 +9,7 @@ from ciphermq.errors import AccessRefused, NotFound
 from ciphermq.protocol.v1_format import internal_id
 from ciphermq.server.broker.queues import Unacked
 from ciphermq.v1.server.message_kind import V1_MESSAGES
-from support.broker_rig import Connection, Rig, header
+from support.queues.broker_rig import Connection, Rig, header
 
 
 def publish_v1(rig: Rig, message_id: str, key: str = "q", client: str = "sender") -> None:

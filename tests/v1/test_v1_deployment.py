@@ -16,11 +16,11 @@ from pathlib import Path
 import pytest
 
 from ciphermq.testing.processes import CommandProcess, free_port
-from support.postgres import PASSWORD, USER, shared_postgres
-from support.v1_certificates import make_certificates
-from support.v1_clients import Binding, Place, Receiver, Sender
-from support.v1_server import confirmed_acks, receiving, threaded_server
+from support.queues.v1_clients import Binding, Place, Receiver, Sender
+from support.sql.postgres import PASSWORD, USER, shared_postgres
 from support.waiting import until_async
+from v1.helpers.v1_certificates import make_certificates
+from v1.helpers.v1_server import confirmed_acks, receiving, threaded_server
 
 pytestmark = pytest.mark.extended
 

@@ -15,8 +15,8 @@ from ciphermq.server.broker.pages import PagingOptions
 from ciphermq.server.engine.embedded import EmbeddedEngine, EmbeddedOptions, StoreOptions
 from ciphermq.server.engine.interface import PublishRequest
 from ciphermq.server.journal.marks import CACHE, CHECKPOINT
-from support.broker_rig import Rig
-from support.engine_kit import batch, fetch, publish, v1_message
+from support.queues.broker_rig import Rig
+from support.queues.engine_kit import batch, fetch, publish, v1_message
 
 NEVER = 10**9
 

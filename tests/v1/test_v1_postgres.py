@@ -15,9 +15,9 @@ import pytest
 import ciphermq
 from ciphermq.deployment import ADMINISTRATOR
 from ciphermq.testing.processes import TemporaryDeployment, free_port
-from support.postgres import PASSWORD, USER, Postgres, required_binaries
-from support.soak import sized
-from support.v1_clients import Binding, PipelinedSender, Place, Receiver
+from support.queues.v1_clients import Binding, PipelinedSender, Place, Receiver
+from support.sql.postgres import PASSWORD, USER, Postgres, required_binaries
+from support.suite.soak import sized
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300), pytest.mark.extended]
 

@@ -12,7 +12,7 @@ from cryptography.hazmat.primitives.serialization import Encoding
 
 from ciphermq.v1.client_settings import ReceiverFile, load_client_file
 from ciphermq.v1.programs.peer import V1Peer
-from support.classic import ClassicDeployment
+from v1.helpers.classic import ClassicDeployment
 
 
 async def test_a_1x_program_presents_its_current_certificate(tmp_path: Path) -> None:

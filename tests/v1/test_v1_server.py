@@ -17,9 +17,7 @@ from pathlib import Path
 import pytest
 
 from ciphermq.testing.processes import CommandProcess, free_port
-from support.soak import sized
-from support.v1_certificates import make_certificates
-from support.v1_clients import (
+from support.queues.v1_clients import (
     TLS_1_2,
     TLS_1_3,
     Binding,
@@ -28,8 +26,10 @@ from support.v1_clients import (
     Receiver,
     Sender,
 )
-from support.v1_server import TIMEOUT, confirmed_acks, receiving, write_config
+from support.suite.soak import sized
 from support.waiting import until_async
+from v1.helpers.v1_certificates import make_certificates
+from v1.helpers.v1_server import TIMEOUT, confirmed_acks, receiving, write_config
 
 pytestmark = [pytest.mark.timeout(500), pytest.mark.extended]
 

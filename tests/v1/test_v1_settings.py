@@ -10,7 +10,7 @@ import pytest
 from ciphermq.errors import ConfigError
 from ciphermq.server.settings import Address, ServerSettings, load_server_settings
 from ciphermq.server.settings.loader import check_files
-from support.config_errors import assert_names
+from support.user.config_errors import assert_names
 
 KEY = bytes(range(32))
 KEY_TEXT = base64.b64encode(KEY).decode()

@@ -19,9 +19,9 @@ from ciphermq.errors import CertificateError
 from ciphermq.v1 import keys as v1
 from cli.live import broker, deployment
 from cli.stored import run_json
-from support.background import background_broker
-from support.broker import Broker
-from support.deployment import Deployment
+from support.queues.background import background_broker
+from support.queues.broker import Broker
+from support.queues.deployment import Deployment
 
 __all__ = ["broker", "deployment"]
 

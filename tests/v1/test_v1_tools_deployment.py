@@ -11,9 +11,9 @@ import pytest
 from ciphermq.cli.main import run
 from ciphermq.testing.processes import free_port
 from ciphermq.v1.keys import V1Key
-from support.v1_clients import TLS_1_2, TLS_1_3, Binding, Place, Receiver, Sender
-from support.v1_server import receiving, threaded_server, write_config
+from support.queues.v1_clients import TLS_1_2, TLS_1_3, Binding, Place, Receiver, Sender
 from support.waiting import until_async
+from v1.helpers.v1_server import receiving, threaded_server, write_config
 
 pytestmark = pytest.mark.extended
 

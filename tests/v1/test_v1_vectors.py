@@ -20,7 +20,7 @@ from ciphermq.v1 import message as v1
 from ciphermq.v1.keys import V1Key
 from ciphermq.v1.message import Dialect
 from ciphermq.v1.seal import assemble, open_message, seal_message
-from support import nacl
+from support.security import nacl
 from vectors import make_v1
 
 PATH = Path(__file__).parents[1] / "vectors" / "v1.json"

@@ -35,7 +35,15 @@ from ciphermq.protocol.body import Body
 from ciphermq.protocol.envelope import Header, ReceiverRef
 from ciphermq.protocol.message import OutgoingMessage
 from ciphermq.protocol.suites import Suite
-from support.sealing import DAY_MS, DER, NOW_MS, DeterministicSigner, MemoryAuthority, Party, Recipe
+from support.security.sealing import (
+    DAY_MS,
+    DER,
+    NOW_MS,
+    DeterministicSigner,
+    MemoryAuthority,
+    Party,
+    Recipe,
+)
 
 TARGET = Path(__file__).with_name("batches.json")
 BATCH_IDS = [bytes.fromhex(f"01a3185c5000700080000000000{number:x}0000") for number in range(16)]

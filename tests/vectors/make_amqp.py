@@ -17,7 +17,7 @@ from ciphermq.amqp import property_list
 from ciphermq.crypto.sealing import derivation
 from ciphermq.crypto.sealing.seal import seal
 from ciphermq.protocol.message import OutgoingMessage
-from support.sealing import NOW_MS
+from support.security.sealing import NOW_MS
 from vectors.make import BATCH_IDS, Scene
 
 TARGET = Path(__file__).with_name("amqp.json")

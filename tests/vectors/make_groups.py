@@ -18,8 +18,8 @@ from ciphermq.crypto.sealing.groups import GroupKey
 from ciphermq.errors import KeyRecordError
 from ciphermq.protocol import grouprecord
 from ciphermq.protocol.suites import Suite
-from support.groups import altered, group_record, with_member
-from support.sealing import DAY_MS, NOW_MS, DeterministicSigner, MemoryAuthority, Party
+from support.security.groups import altered, group_record, with_member
+from support.security.sealing import DAY_MS, NOW_MS, DeterministicSigner, MemoryAuthority, Party
 
 TARGET = Path(__file__).with_name("groups.json")
 SUITES = (Suite.X25519, Suite.MLKEM768_X25519, Suite.P256)

@@ -18,7 +18,7 @@ from ciphermq.client.identity.trust import TrustFile
 from ciphermq.crypto.keystore.files import FileOpener
 from ciphermq.crypto.pki import keyfile
 from ciphermq.protocol.suites import Suite
-from support.deployment import make_deployment
+from support.queues.deployment import make_deployment
 
 TARGET = Path(__file__).with_name("identity.json")
 PASSPHRASE = "correct hörse"

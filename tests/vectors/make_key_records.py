@@ -19,7 +19,7 @@ from ciphermq.crypto.pki.verify import ChainVerifier
 from ciphermq.errors import KeyRecordError
 from ciphermq.protocol import keyrecord
 from ciphermq.protocol.suites import Suite
-from support.sealing import DAY_MS, NOW_MS, DeterministicSigner, MemoryAuthority, Party
+from support.security.sealing import DAY_MS, NOW_MS, DeterministicSigner, MemoryAuthority, Party
 
 TARGET = Path(__file__).with_name("key_records.json")
 

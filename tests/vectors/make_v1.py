@@ -2,7 +2,7 @@
 
     PYTHONPATH=src:tests python -m vectors.make_v1
 
-Nothing in it is drawn at random, and the boxes are those of `support.nacl`, so that none of the
+Nothing in it is drawn at random, and the boxes are those of `support.security.nacl`, so that none of the
 code under test takes part: each run writes the same file. Binary values are hexadecimal where they
 are not part of a message.
 """
@@ -17,7 +17,7 @@ from typing import Any
 
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM, ChaCha20Poly1305
 
-from support import nacl
+from support.security import nacl
 
 TARGET = Path(__file__).with_name("v1.json")
 CIPHERS = {"chacha20-poly1305": ChaCha20Poly1305, "aes-256-gcm": AESGCM}

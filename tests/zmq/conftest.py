@@ -15,7 +15,7 @@ from zmq_kit import server as server_tls
 
 from ciphermq.zmq import TlsDealer
 from ciphermq.zmq.sockets import socket_io
-from support.certificates import Certificates
+from support.security.certificates import Certificates
 
 
 def pytest_asyncio_loop_factories() -> dict[str, Callable[[], asyncio.AbstractEventLoop]]:

@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from ciphermq.cli.main import run
-from support.background import background_broker
-from support.deployment import make_deployment
+from support.queues.background import background_broker
+from support.queues.deployment import make_deployment
 
 pytestmark = [pytest.mark.usefixtures("broker"), pytest.mark.extended]
 

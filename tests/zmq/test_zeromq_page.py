@@ -24,7 +24,7 @@ from ciphermq.crypto.keystore.passphrase import seal
 from ciphermq.errors import ConnectionLost
 from ciphermq.testing.processes import free_port
 from ciphermq.zmq import TlsDealer, TlsReq, TlsRouter, client_context, server_context
-from support import pages
+from support.user import pages
 
 pytestmark = pytest.mark.extended
 

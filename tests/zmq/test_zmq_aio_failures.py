@@ -24,7 +24,7 @@ from ciphermq.zmq.protocol import limits as zmq_limits
 from ciphermq.zmq.protocol.blocks import ALPN
 from ciphermq.zmq.protocol.dealer import ZMQ_IDLE
 from ciphermq.zmq.sockets import socket_io
-from support.certificates import Certificates
+from support.security.certificates import Certificates
 from support.waiting import until_async
 
 SOON = 30.0

@@ -6,13 +6,13 @@ import time
 from pathlib import Path
 
 import pytest
+import tlszmq_example as example
 from zmq_kit import SOON, client, files, raw
 
 from ciphermq.errors import ConnectionLost, TlsFailed, UsageError
 from ciphermq.zmq import SessionLimits, Timeouts, client_context
 from ciphermq.zmq.protocol.packet import HEAD_SIZE, PacketHeader, PacketKind
-from support import tlszmq_example as example
-from support.certificates import Certificates
+from support.security.certificates import Certificates
 
 pytestmark = pytest.mark.extended
 

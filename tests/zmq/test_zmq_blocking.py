@@ -20,7 +20,7 @@ from ciphermq.testing.processes import free_port
 from ciphermq.zmq import Timeouts, TlsDealer, TlsReq, TlsRouter, client_context
 from ciphermq.zmq.protocol import limits as zmq_limits
 from ciphermq.zmq.protocol.session import ZMQ_WINDOW
-from support.certificates import Certificates
+from support.security.certificates import Certificates
 from support.waiting import until
 
 pytestmark = pytest.mark.extended

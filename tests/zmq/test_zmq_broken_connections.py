@@ -26,7 +26,7 @@ from ciphermq.zmq.sockets import socket_io
 from ciphermq.zmq.sockets.connection import ZmqTlsConnection
 from ciphermq.zmq.sockets.listener import ZmqListener
 from ciphermq.zmq.sockets.reader import ZmqReader
-from support.certificates import Certificates
+from support.security.certificates import Certificates
 
 SOON = 30.0
 BAD_RECORD = b"\x17\x03\x03\x00\x30" + bytes(48)

@@ -25,10 +25,10 @@ from ciphermq.crypto.pki.profiles import CRL_LIFETIME
 from ciphermq.errors import IdentityNotFound, PassphraseError, TlsFailed, UsageError, WaitTimeout
 from ciphermq.zmq import TlsReq, TlsRouter, client_context, server_context
 from ciphermq.zmq.protocol import limits as zmq_limits
-from support.certificates import Certificates
-from support.deployment import Deployment, make_deployment, now_ms
-from support.odd_certificates import DAY_MS
-from support.softhsm import PIN, make_softhsm
+from support.queues.deployment import Deployment, make_deployment, now_ms
+from support.security.certificates import Certificates
+from support.security.odd_certificates import DAY_MS
+from support.security.softhsm import PIN, make_softhsm
 
 SOON = 20.0
 PHRASE = "correct horse"

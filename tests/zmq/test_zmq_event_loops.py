@@ -15,7 +15,7 @@ from ciphermq.errors import ConnectionLost, TlsFailed, UsageError
 from ciphermq.testing.processes import free_port
 from ciphermq.zmq import asyncio as looped
 from ciphermq.zmq.protocol import limits
-from support.certificates import Certificates
+from support.security.certificates import Certificates
 
 pytestmark = pytest.mark.extended
 

@@ -25,8 +25,8 @@ from ciphermq.zmq.protocol.blocks import ALPN
 from ciphermq.zmq.protocol.packet import Buffer, PacketHeader, PacketKind
 from ciphermq.zmq.sockets.connection import ZmqTlsConnection
 from ciphermq.zmq.sockets.listener import ZmqListener
-from support.certificates import Certificates
-from support.soak import SOAK, sized
+from support.security.certificates import Certificates
+from support.suite.soak import SOAK, sized
 
 IDENTITIES = sized(12_000, soak=100_000)
 """So many that keeping their TLS state would take more than twice `MAX_GROWTH`."""

@@ -38,7 +38,7 @@ from ciphermq.zmq.protocol.packet import (
 )
 from ciphermq.zmq.protocol.router import Peer, RouterMachine, SessionLimits
 from ciphermq.zmq.protocol.session import ZMQ_WINDOW
-from support.certificates import Certificates
+from support.security.certificates import Certificates
 
 # --- both machines ------------------------------------------------------------------------------
 

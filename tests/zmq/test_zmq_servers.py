@@ -12,7 +12,7 @@ import zmq
 from ciphermq.errors import ConnectionLost, UsageError, WaitTimeout
 from ciphermq.zmq import Timeouts, TlsDealer, TlsReq, TlsRouter
 from ciphermq.zmq import asyncio as looped
-from support.certificates import Certificates
+from support.security.certificates import Certificates
 
 pytestmark = pytest.mark.extended
 

@@ -14,7 +14,7 @@ from ciphermq.errors import CipherMQError, ConnectionLost, UsageError, WaitTimeo
 from ciphermq.zmq import Peer, Timeouts, TlsDealer, TlsRouter
 from ciphermq.zmq.protocol import limits
 from ciphermq.zmq.protocol.dealer import ZMQ_IDLE
-from support.certificates import Certificates
+from support.security.certificates import Certificates
 
 pytestmark = pytest.mark.extended
 

@@ -16,7 +16,7 @@ from ciphermq.testing.processes import free_port
 from ciphermq.zmq import TlsDealer, TlsReq, TlsRouter
 from ciphermq.zmq.protocol import limits
 from ciphermq.zmq.sockets.socket_io import ZMQ_LOCAL_BUFFER
-from support.certificates import Certificates
+from support.security.certificates import Certificates
 
 # --- parts and sizes -----------------------------------------------------------------------------
 

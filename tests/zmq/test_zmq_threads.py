@@ -19,7 +19,7 @@ from ciphermq.zmq import TlsDealer, TlsReq, TlsRouter
 from ciphermq.zmq import asyncio as looped
 from ciphermq.zmq.protocol import limits
 from ciphermq.zmq.sockets.background import BackgroundSocket
-from support.certificates import Certificates
+from support.security.certificates import Certificates
 from support.waiting import until
 
 pytestmark = pytest.mark.extended

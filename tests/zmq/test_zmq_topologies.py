@@ -9,6 +9,7 @@ import time
 from pathlib import Path
 
 import pytest
+import tlszmq_example as example
 import zmq.asyncio
 from zmq_kit import SOON, anonymous, bind, raw, server
 
@@ -17,9 +18,8 @@ from ciphermq.errors import CipherMQError, ConnectionLost, UsageError, WaitTimeo
 from ciphermq.testing.processes import free_port
 from ciphermq.zmq import Timeouts, TlsDealer, TlsReq, client_context
 from ciphermq.zmq.protocol.packet import PacketHeader, PacketKind, parse
-from support import tlszmq_example as example
-from support.certificates import Certificates
-from support.devices import Device
+from support.machine.devices import Device
+from support.security.certificates import Certificates
 
 # --- topologies ----------------------------------------------------------------------------------
 

@@ -17,7 +17,7 @@ from ciphermq.errors import CipherMQError, ConnectionLost, WaitTimeout
 from ciphermq.testing.processes import free_port
 from ciphermq.zmq import Peer, TlsDealer, TlsRouter, client_context, server_context
 from ciphermq.zmq.protocol.packet import PacketKind
-from support.certificates import Certificates
+from support.security.certificates import Certificates
 
 SOON = 20.0
 

@@ -24,10 +24,10 @@ from ciphermq.client.database.connection import OwnConnection
 from ciphermq.client.database.operations import query
 from ciphermq.client.database.schema import TableSet
 from ciphermq.errors import StoreError, UsageError
-from support import odd_certificates as odd
-from support.databases import Database, django_settings, url_of
-from support.deployment import now_ms
-from support.postgres import PASSWORD, USER, Postgres, required_binaries
+from support.queues.deployment import now_ms
+from support.security import odd_certificates as odd
+from support.sql.databases import Database, django_settings, url_of
+from support.sql.postgres import PASSWORD, USER, Postgres, required_binaries
 from support.waiting import until
 
 TABLES = TableSet("notes", ["CREATE TABLE ciphermq_notes ()"], failure=StoreError)

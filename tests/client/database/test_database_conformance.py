@@ -26,8 +26,15 @@ from ciphermq.client.outbox.relay import relay
 from ciphermq.errors import AlreadyDone, InboxError, StoreError, UsageError
 from ciphermq.testing import TemporaryBroker
 from ciphermq.testing.processes import free_port
-from support.databases import DRIVERS, Application, Database, application, empty_database, url_of
-from support.postgres import PASSWORD, Postgres, Standby, pgbouncer, required_binaries
+from support.sql.databases import (
+    DRIVERS,
+    Application,
+    Database,
+    application,
+    empty_database,
+    url_of,
+)
+from support.sql.postgres import PASSWORD, Postgres, Standby, pgbouncer, required_binaries
 
 pytestmark = pytest.mark.extended
 

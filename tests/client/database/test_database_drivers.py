@@ -18,7 +18,7 @@ from ciphermq.client.database.connection import OwnConnection
 from ciphermq.client.database.operations import query
 from ciphermq.client.database.schema import TableSet
 from ciphermq.errors import StoreError, UsageError
-from support.databases import DRIVERS, Application, Database, application
+from support.sql.databases import DRIVERS, Application, Database, application
 
 TABLES = TableSet("notes", ["CREATE TABLE ciphermq_notes (n bigint UNIQUE)"], failure=StoreError)
 INSERT = "INSERT INTO ciphermq_notes VALUES ($1::bigint)"

@@ -17,7 +17,7 @@ from ciphermq.client.database.operations import query
 from ciphermq.client.database.schema import TableSet
 from ciphermq.errors import InboxError, StoreError, UsageError
 from ciphermq.protocol import ids
-from support.databases import Database
+from support.sql.databases import Database
 
 URL = "postgresql://u:hunter2@a/shop"
 

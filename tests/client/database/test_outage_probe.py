@@ -14,9 +14,9 @@ from django.db import transaction
 
 from ciphermq import Client, Message, PostgresInbox
 from ciphermq.errors import InboxError
-from support.broker import TIMEOUT
-from support.databases import Database, application, url_of
-from support.postgres import PASSWORD, database_link
+from support.queues.broker import TIMEOUT
+from support.sql.databases import Database, application, url_of
+from support.sql.postgres import PASSWORD, database_link
 
 pytestmark = pytest.mark.extended
 

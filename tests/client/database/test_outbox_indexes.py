@@ -11,8 +11,8 @@ import pytest
 
 from ciphermq.client.database.connection import OwnConnection
 from ciphermq.client.outbox.postgres.postgres_tables import TABLES
-from support.databases import url_of
-from support.postgres import PASSWORD
+from support.sql.databases import url_of
+from support.sql.postgres import PASSWORD
 
 pytestmark = pytest.mark.extended
 

@@ -23,8 +23,8 @@ from ciphermq.client.database.operations import Operation, Sql, query
 from ciphermq.client.database.schema import TableSet
 from ciphermq.errors import StoreError, UsageError
 from ciphermq.testing.processes import free_port
-from support.databases import Database, url_of
-from support.postgres import PASSWORD, database_link
+from support.sql.databases import Database, url_of
+from support.sql.postgres import PASSWORD, database_link
 
 FIRST = "CREATE TABLE ciphermq_notes (n bigint);\nCREATE INDEX ON ciphermq_notes (n);"
 OLD = TableSet("notes", [FIRST], failure=StoreError)

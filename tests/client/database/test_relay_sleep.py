@@ -21,11 +21,11 @@ from ciphermq.client.outbox.base import store_of
 from ciphermq.client.outbox.postgres import postgres_tables, postgres_waking
 from ciphermq.client.outbox.relay.relay_operations import OutboxTables
 from ciphermq.client.outbox.relay.relay_receipts import ReceiptTracker
-from support.databases import DRIVERS, Database, application, url_of
-from support.outboxes import AnyOutbox, Worker
-from support.postgres import PASSWORD, Postgres, required_binaries
 from support.released import environment
-from support.sleeping_relay import sleepers
+from support.sql.databases import DRIVERS, Database, application, url_of
+from support.sql.outboxes import AnyOutbox, Worker
+from support.sql.postgres import PASSWORD, Postgres, required_binaries
+from support.sql.sleeping_relay import sleepers
 from support.waiting import until, until_async
 
 pytestmark = pytest.mark.extended

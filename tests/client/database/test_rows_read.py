@@ -33,10 +33,10 @@ from ciphermq.client.outbox.relay import (
     row_reader,
 )
 from ciphermq.testing import TemporaryBroker
-from support.databases import Database, url_of
-from support.outboxes import AnyOutbox
-from support.postgres import PASSWORD, Postgres, required_binaries
-from support.services import Order, billing_service, place
+from support.queues.services import Order, billing_service, place
+from support.sql.databases import Database, url_of
+from support.sql.outboxes import AnyOutbox
+from support.sql.postgres import PASSWORD, Postgres, required_binaries
 from support.waiting import until
 
 pytestmark = pytest.mark.extended

@@ -11,8 +11,8 @@ import pytest
 
 from ciphermq import PostgresInbox, PostgresOutbox
 from ciphermq.errors import InboxError, StoreError, UsageError
-from support.databases import DRIVERS, Database, application
-from support.deployment import Deployment
+from support.queues.deployment import Deployment
+from support.sql.databases import DRIVERS, Database, application
 
 pytestmark = pytest.mark.extended
 

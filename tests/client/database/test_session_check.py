@@ -16,8 +16,8 @@ from ciphermq.client.database.connection import OwnConnection
 from ciphermq.client.database.login import DatabaseLogin
 from ciphermq.client.inbox.postgres_tables import TABLES
 from ciphermq.errors import CipherMQError, InboxError
-from support.databases import Database, url_of
-from support.postgres import PASSWORD, USER, pgbouncer, shared_postgres
+from support.sql.databases import Database, url_of
+from support.sql.postgres import PASSWORD, USER, pgbouncer, shared_postgres
 
 STOCK = "?options=-csearch_path%3Dstock"
 ROLE = "pg_read_all_data"

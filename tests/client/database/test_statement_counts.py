@@ -30,10 +30,10 @@ from ciphermq.crypto.receipts import VerifiedReceipt
 from ciphermq.errors import NoReceipt, UsageError
 from ciphermq.protocol import body, ids
 from ciphermq.protocol.receipt import ranges_of
-from support.databases import DRIVERS, Database, application, url_of
-from support.deployment import Deployment
-from support.outboxes import AnyOutbox
-from support.postgres import pgbouncer
+from support.queues.deployment import Deployment
+from support.sql.databases import DRIVERS, Database, application, url_of
+from support.sql.outboxes import AnyOutbox
+from support.sql.postgres import pgbouncer
 from support.waiting import until_async
 
 pytestmark = pytest.mark.extended

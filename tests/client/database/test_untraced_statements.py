@@ -9,7 +9,7 @@ from opentelemetry import context
 from ciphermq.client.database.connection import OwnConnection
 from ciphermq.client.database.operations import Operation, Sql
 from ciphermq.client.outbox.postgres.postgres_tables import TABLES
-from support.databases import Database
+from support.sql.databases import Database
 
 
 def is_suppressed() -> bool:

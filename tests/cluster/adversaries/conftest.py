@@ -10,9 +10,9 @@ import pytest
 from ciphermq.client import Client
 from ciphermq.server.settings import DatabaseSection
 from cluster.adversaries.honest_server import Cluster
-from support.deployment import Deployment, make_deployment
-from support.postgres import Postgres
-from support.rabbitmq import Vhost
+from support.queues.deployment import Deployment, make_deployment
+from support.rabbit.rabbitmq import Vhost
+from support.sql.postgres import Postgres
 
 
 @pytest.fixture

@@ -10,10 +10,10 @@ from ciphermq.server.catalog import AtRestKey
 from ciphermq.server.catalog.postgres import PostgresCatalog
 from ciphermq.server.server import Server
 from ciphermq.server.settings import DatabaseSection
-from support.broker import Broker
-from support.deployment import Deployment
-from support.postgres import PASSWORD, USER, Postgres
-from support.rabbitmq import Vhost
+from support.queues.broker import Broker
+from support.queues.deployment import Deployment
+from support.rabbit.rabbitmq import Vhost
+from support.sql.postgres import PASSWORD, USER, Postgres
 
 
 class Cluster(Broker):

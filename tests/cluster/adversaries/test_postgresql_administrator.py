@@ -17,9 +17,9 @@ from ciphermq.errors import (
     Refused,
 )
 from cluster.adversaries.honest_server import Cluster
-from support.adversary_kit import FROM_ALICE, SECRET, Impostor, key_record, received, shows
-from support.retries import without_retries
-from support.sealing import MemoryAuthority
+from support.queues.retries import without_retries
+from support.security.adversary_kit import FROM_ALICE, SECRET, Impostor, key_record, received, shows
+from support.security.sealing import MemoryAuthority
 
 pytestmark = pytest.mark.extended
 

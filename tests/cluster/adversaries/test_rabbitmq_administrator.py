@@ -15,7 +15,7 @@ from ciphermq.cluster.engine.messages import HEADER
 from ciphermq.errors import BadSignature, UntrustedSender
 from ciphermq.protocol import envelope, ids
 from cluster.adversaries.honest_server import Cluster
-from support.adversary_kit import (
+from support.security.adversary_kit import (
     FROM_ALICE,
     SECRET,
     Impostor,
@@ -28,7 +28,7 @@ from support.adversary_kit import (
     received,
     shows,
 )
-from support.sealing import MemoryAuthority
+from support.security.sealing import MemoryAuthority
 
 pytestmark = pytest.mark.extended
 

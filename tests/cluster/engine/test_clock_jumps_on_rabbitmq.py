@@ -11,10 +11,10 @@ from ciphermq.cluster.engine import RabbitEngine
 from ciphermq.protocol.topology import QueueSpec
 from ciphermq.server.broker.packing import pack
 from ciphermq.server.broker.queues import Queue, QueueEntry, StoredBatch
-from support.clock_jumps import HOUR, YEAR, Jumps, Start, starter, timers_have_run
-from support.engine_kit import SetClocks, batch, fetch
-from support.rabbitmq import Vhost
-from support.rabbitmq_kit import options
+from cluster.helpers.rabbitmq_kit import options
+from support.queues.clock_jumps import HOUR, YEAR, Jumps, Start, starter, timers_have_run
+from support.queues.engine_kit import SetClocks, batch, fetch
+from support.rabbit.rabbitmq import Vhost
 
 pytestmark = pytest.mark.extended
 

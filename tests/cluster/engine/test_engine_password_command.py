@@ -11,10 +11,10 @@ from ciphermq.errors import KeyServiceFailed
 from ciphermq.protocol.topology import QueueSpec
 from ciphermq.server.assembly import assemble
 from ciphermq.server.settings import DatabaseSection, load_server_settings
-from support.deployment import make_deployment
-from support.engine_kit import batch, publish_at_last
-from support.postgres import PASSWORD, USER
-from support.rabbitmq import Vhost
+from support.queues.deployment import make_deployment
+from support.queues.engine_kit import batch, publish_at_last
+from support.rabbit.rabbitmq import Vhost
+from support.sql.postgres import PASSWORD, USER
 
 pytestmark = pytest.mark.extended
 

@@ -17,7 +17,7 @@ from ciphermq.errors import ClusterError, ConfigError
 from ciphermq.server.settings import EngineSection, ServerSettings, load_server_settings
 from ciphermq.server.settings.connections import rabbitmq_warnings
 from ciphermq.server.settings.ineffective import ineffective_settings
-from support.certificates import Certificates
+from support.security.certificates import Certificates
 
 pytestmark = pytest.mark.extended
 

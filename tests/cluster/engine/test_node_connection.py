@@ -29,9 +29,9 @@ from ciphermq.cluster.engine.connections import (
 from ciphermq.cluster.engine.messages import foreign_properties
 from ciphermq.cluster.engine.node_connection import READ_TIMEOUT, NodeConnection, NodeSocket
 from ciphermq.errors import ClusterError, ResourceLimit, Unavailable
-from support.lossy_proxy import LossyProxy
-from support.rabbitmq import Vhost
-from support.rabbitmq_kit import options
+from cluster.helpers.rabbitmq_kit import options
+from support.machine.lossy_proxy import LossyProxy
+from support.rabbit.rabbitmq import Vhost
 from support.waiting import until_async
 
 pytestmark = pytest.mark.extended

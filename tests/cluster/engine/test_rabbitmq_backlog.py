@@ -12,9 +12,9 @@ from ciphermq.cluster.engine import RabbitEngine, backlog, declarations
 from ciphermq.cluster.engine.backlog import Backlog
 from ciphermq.cluster.engine.notices import EVERYTHING
 from ciphermq.protocol.topology import QueueSpec
-from support.engine_kit import SetClocks, batch, fetch_soon, publish_at_last
-from support.rabbitmq import Vhost
-from support.rabbitmq_kit import options
+from cluster.helpers.rabbitmq_kit import options
+from support.queues.engine_kit import SetClocks, batch, fetch_soon, publish_at_last
+from support.rabbit.rabbitmq import Vhost
 
 pytestmark = pytest.mark.extended
 

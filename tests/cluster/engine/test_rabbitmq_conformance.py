@@ -9,9 +9,9 @@ import pytest
 
 from ciphermq.cluster.catalog.topology import PostgresTopology
 from ciphermq.cluster.engine import RabbitEngine
-from support.engine_conformance import EngineConformance, Make
-from support.rabbitmq import Node, Vhost
-from support.rabbitmq_kit import options
+from cluster.helpers.rabbitmq_kit import options
+from support.queues.engine_conformance import EngineConformance, Make
+from support.rabbit.rabbitmq import Node, Vhost
 
 pytestmark = pytest.mark.extended
 
@@ -24,7 +24,7 @@ class TestRabbitMQ(EngineConformance):
         return lambda: RabbitEngine(options(vhost), topology)
 
 
-if "NEWER_RABBITMQ" in os.environ:  # support/newer_rabbitmq.py says how to get it
+if "NEWER_RABBITMQ" in os.environ:  # support/rabbit/newer_rabbitmq.py says how to get it
 
     class TestNewerRabbitMQ(TestRabbitMQ):
         """The same on RabbitMQ 4."""

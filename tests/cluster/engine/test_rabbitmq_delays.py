@@ -15,9 +15,9 @@ from ciphermq.cluster.engine import RabbitEngine, delays, messages, reader, read
 from ciphermq.errors import QueueFull, Unavailable
 from ciphermq.protocol.topology import QueueSpec
 from ciphermq.server.engine.interface import Delivery, PublishRequest
-from support.engine_kit import batch, consume, publish, receive
-from support.rabbitmq import Vhost
-from support.servers_kit import running
+from cluster.helpers.servers_kit import running
+from support.queues.engine_kit import batch, consume, publish, receive
+from support.rabbit.rabbitmq import Vhost
 from support.waiting import until_async
 
 pytestmark = pytest.mark.extended

@@ -18,10 +18,10 @@ from ciphermq.protocol.ids import reply_queue
 from ciphermq.protocol.topology import Binding, ExchangeSpec, ExchangeType, QueueSpec
 from ciphermq.server.broker.queues import Queue
 from ciphermq.server.reply_queues import ReplyQueues
-from support.engine_kit import batch, consume, fetch
-from support.rabbitmq import Vhost
-from support.rabbitmq_kit import options
-from support.servers_kit import eventually, received, running, send
+from cluster.helpers.rabbitmq_kit import options
+from cluster.helpers.servers_kit import eventually, received, running, send
+from support.queues.engine_kit import batch, consume, fetch
+from support.rabbit.rabbitmq import Vhost
 
 pytestmark = pytest.mark.extended
 

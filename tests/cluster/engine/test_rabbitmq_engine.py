@@ -25,7 +25,9 @@ from ciphermq.errors import (
 from ciphermq.protocol.topology import Binding, ExchangeSpec, ExchangeType, QueueSpec
 from ciphermq.server.broker.queues import QueueEntry
 from ciphermq.server.engine.interface import Delivery
-from support.engine_kit import (
+from cluster.helpers.servers_kit import running
+from support.machine.lossy_proxy import LossyProxy
+from support.queues.engine_kit import (
     Payload,
     batch,
     consume,
@@ -35,9 +37,7 @@ from support.engine_kit import (
     receive,
     v1_message,
 )
-from support.lossy_proxy import LossyProxy
-from support.rabbitmq import RabbitMQ, Vhost
-from support.servers_kit import running
+from support.rabbit.rabbitmq import RabbitMQ, Vhost
 from support.waiting import until_async
 
 pytestmark = pytest.mark.extended

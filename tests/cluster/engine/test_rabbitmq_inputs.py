@@ -20,10 +20,10 @@ from ciphermq.protocol.topology import Binding, ExchangeSpec, ExchangeType, Queu
 from ciphermq.server.broker.exchanges import TopicMatcher
 from ciphermq.server.broker.state import MAX_TARGETS
 from ciphermq.server.broker.topology import MAX_QUEUE_TTL
-from support.engine_kit import batch, consume, fetch
-from support.rabbitmq import Vhost
-from support.rabbitmq_kit import options
-from support.servers_kit import eventually, received, send
+from cluster.helpers.rabbitmq_kit import options
+from cluster.helpers.servers_kit import eventually, received, send
+from support.queues.engine_kit import batch, consume, fetch
+from support.rabbit.rabbitmq import Vhost
 
 pytestmark = pytest.mark.extended
 

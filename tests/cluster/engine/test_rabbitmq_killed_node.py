@@ -13,8 +13,8 @@ from ciphermq.cluster.engine import ClusterOptions, RabbitEngine, connections
 from ciphermq.errors import Unavailable
 from ciphermq.protocol.topology import QueueSpec
 from ciphermq.testing.rabbitmq import USER, RabbitNode
-from support.engine_kit import batch, consume, publish
-from support.rabbitmq import disable_republishing, require_rabbitmq
+from support.queues.engine_kit import batch, consume, publish
+from support.rabbit.rabbitmq import disable_republishing, require_rabbitmq
 from support.waiting import until_async
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(400), pytest.mark.extended]

@@ -6,7 +6,7 @@ import pytest
 
 from ciphermq.cluster.engine import losses
 from ciphermq.protocol.topology import QueueSpec
-from support.servers_kit import eventually, running
+from cluster.helpers.servers_kit import eventually, running
 
 pytestmark = pytest.mark.extended
 

@@ -20,11 +20,11 @@ from ciphermq.cluster.engine import (
 )
 from ciphermq.errors import PreconditionFailed, ResourceLimit
 from ciphermq.server.engine.interface import Engine, OldestSealed
-from support.engine_conformance import Make
-from support.engine_kit import batch, consume, fetch, publish
-from support.operator_conformance import HOUR, OperatorConformance, sealed_at
-from support.rabbitmq import Vhost
-from support.rabbitmq_kit import options
+from cluster.helpers.rabbitmq_kit import options
+from support.queues.engine_conformance import Make
+from support.queues.engine_kit import batch, consume, fetch, publish
+from support.queues.operator_conformance import HOUR, OperatorConformance, sealed_at
+from support.rabbit.rabbitmq import Vhost
 from support.waiting import until_async
 
 pytestmark = pytest.mark.extended

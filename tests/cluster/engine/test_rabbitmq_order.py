@@ -16,9 +16,9 @@ from ciphermq.cluster.engine.deliveries import intake
 from ciphermq.cluster.engine.reader import QueueReader
 from ciphermq.errors import AfterRefusal, CatalogError, QueueFull, Unavailable
 from ciphermq.protocol.topology import QueueSpec
-from support.engine_kit import Consumer, batch, consume, publish, receive
-from support.rabbitmq import Vhost
-from support.rabbitmq_kit import options
+from cluster.helpers.rabbitmq_kit import options
+from support.queues.engine_kit import Consumer, batch, consume, publish, receive
+from support.rabbit.rabbitmq import Vhost
 from support.waiting import until_async
 
 pytestmark = pytest.mark.extended

@@ -30,11 +30,11 @@ from ciphermq.protocol.topology import ExchangeSpec, ExchangeType, QueueSpec
 from ciphermq.server.assembly import assemble
 from ciphermq.server.server import Server
 from ciphermq.server.settings import DatabaseSection, EngineSection, load_server_settings
-from support.deployment import make_deployment
-from support.engine_kit import batch, publish_at_last
-from support.postgres import PASSWORD, USER
-from support.rabbitmq import Vhost
-from support.rabbitmq_kit import options
+from cluster.helpers.rabbitmq_kit import options
+from support.queues.deployment import make_deployment
+from support.queues.engine_kit import batch, publish_at_last
+from support.rabbit.rabbitmq import Vhost
+from support.sql.postgres import PASSWORD, USER
 
 pytestmark = pytest.mark.extended
 

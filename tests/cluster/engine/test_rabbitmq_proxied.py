@@ -13,20 +13,20 @@ from ciphermq._common.clock import now_ms
 from ciphermq.cluster.catalog.topology import PostgresTopology
 from ciphermq.cluster.engine import ClusterOptions, RabbitEngine
 from ciphermq.protocol.topology import QueueSpec
-from support.engine_kit import batch, consume, publish, publish_at_last, receive
-from support.rabbitmq import Node
+from support.queues.engine_kit import batch, consume, publish, publish_at_last, receive
+from support.rabbit.rabbitmq import Node
 from support.waiting import until_async
 
 if TYPE_CHECKING:
-    from support.moving import Site
+    from support.rabbit.moving import Site
 
 pytestmark = [pytest.mark.needs("proxy"), pytest.mark.extended]
 
 
 @pytest.fixture
 def site(blue: Node, green: Node, tmp_path: Path) -> Iterator[Site]:
-    from support.moving import Site
-    from support.proxy import Proxy
+    from support.rabbit.moving import Site
+    from support.rabbit.proxy import Proxy
 
     with Proxy() as proxy, blue.vhost() as vhost:
         proxy.farm("blue", blue)

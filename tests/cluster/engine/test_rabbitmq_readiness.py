@@ -14,11 +14,11 @@ from ciphermq.protocol.topology import QueueSpec
 from ciphermq.server.catalog import AtRestKey, SqliteCatalog
 from ciphermq.server.server import Server
 from ciphermq.server.settings.values import Address
-from support.broker import Broker
-from support.deployment import make_deployment
-from support.engine_kit import batch, publish_at_last
-from support.rabbitmq import RabbitMQ
-from support.rabbitmq_kit import options
+from cluster.helpers.rabbitmq_kit import options
+from support.queues.broker import Broker
+from support.queues.deployment import make_deployment
+from support.queues.engine_kit import batch, publish_at_last
+from support.rabbit.rabbitmq import RabbitMQ
 from support.waiting import until_async
 
 pytestmark = pytest.mark.extended

@@ -22,11 +22,11 @@ from ciphermq.errors import (
 )
 from ciphermq.protocol.topology import ExchangeSpec, QueueSpec
 from ciphermq.testing.processes import TemporaryDeployment, free_port
-from support.engine_kit import batch, consume, fetch, publish
-from support.nowhere import NOWHERE, NOWHERE_PORT
-from support.rabbitmq import Node, RabbitMQ, Vhost
-from support.rabbitmq_kit import options
-from support.servers_kit import running
+from cluster.helpers.rabbitmq_kit import options
+from cluster.helpers.servers_kit import running
+from support.machine.nowhere import NOWHERE, NOWHERE_PORT
+from support.queues.engine_kit import batch, consume, fetch, publish
+from support.rabbit.rabbitmq import Node, RabbitMQ, Vhost
 from support.waiting import until_async
 
 pytestmark = pytest.mark.extended

@@ -14,10 +14,10 @@ from ciphermq.cluster.engine import RabbitEngine, declarations, notices, repair
 from ciphermq.cluster.engine.declarations import DUE, EXPIRED
 from ciphermq.errors import ClusterError, PreconditionFailed, ResourceLimit, Unroutable
 from ciphermq.protocol.topology import Binding, ExchangeSpec, ExchangeType, QueueSpec
-from support.engine_kit import batch, consume, fetch
-from support.rabbitmq import Vhost
-from support.rabbitmq_kit import options
-from support.servers_kit import eventually, received, running, send
+from cluster.helpers.rabbitmq_kit import options
+from cluster.helpers.servers_kit import eventually, received, running, send
+from support.queues.engine_kit import batch, consume, fetch
+from support.rabbit.rabbitmq import Vhost
 
 pytestmark = pytest.mark.extended
 

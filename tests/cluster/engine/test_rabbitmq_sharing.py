@@ -8,8 +8,8 @@ import pytest
 
 from ciphermq.cluster.engine import sharing
 from ciphermq.protocol.topology import QueueSpec
-from support.engine_kit import consume
-from support.operator_conformance import fill
+from support.queues.engine_kit import consume
+from support.queues.operator_conformance import fill
 from support.waiting import until_async
 
 pytestmark = pytest.mark.extended

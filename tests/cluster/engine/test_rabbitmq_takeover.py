@@ -9,7 +9,7 @@ import pytest
 from ciphermq.cluster.engine import RabbitEngine, publisher, reader, roll_call, takeover
 from ciphermq.errors import Superseded
 from ciphermq.protocol.topology import QueueSpec
-from support.engine_kit import WAIT, Consumer, batch, consume, publish
+from support.queues.engine_kit import WAIT, Consumer, batch, consume, publish
 from support.waiting import until_async
 
 pytestmark = pytest.mark.extended

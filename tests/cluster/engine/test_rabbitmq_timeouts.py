@@ -15,9 +15,9 @@ from ciphermq.cluster.engine.reader import QueueReader
 from ciphermq.errors import PreconditionFailed
 from ciphermq.protocol.topology import QueueSpec
 from ciphermq.server.engine.interface import Delivery
-from support.engine_kit import Consumer, Payload, batch, consume, fetch_soon, publish
-from support.rabbitmq import Vhost
-from support.rabbitmq_kit import options
+from cluster.helpers.rabbitmq_kit import options
+from support.queues.engine_kit import Consumer, Payload, batch, consume, fetch_soon, publish
+from support.rabbit.rabbitmq import Vhost
 from support.waiting import until_async
 
 pytestmark = pytest.mark.extended

@@ -7,10 +7,10 @@ import pytest
 from ciphermq.cluster.catalog.topology import PostgresTopology
 from ciphermq.errors import QueueFull, Unavailable
 from ciphermq.protocol.topology import Binding, ExchangeSpec, ExchangeType, QueueSpec
-from support.engine_kit import batch, publish, receive
-from support.lossy_proxy import LossyProxy
-from support.rabbitmq import Vhost
-from support.servers_kit import running
+from cluster.helpers.servers_kit import running
+from support.machine.lossy_proxy import LossyProxy
+from support.queues.engine_kit import batch, publish, receive
+from support.rabbit.rabbitmq import Vhost
 
 pytestmark = pytest.mark.extended
 

@@ -13,9 +13,9 @@ from ciphermq.cluster.catalog.topology import PostgresTopology
 from ciphermq.cluster.engine import RabbitEngine
 from ciphermq.errors import PreconditionFailed, QueueFull
 from ciphermq.protocol.topology import QueueSpec
-from support.engine_kit import batch, consume, publish
-from support.rabbitmq import Vhost
-from support.rabbitmq_kit import options
+from cluster.helpers.rabbitmq_kit import options
+from support.queues.engine_kit import batch, consume, publish
+from support.rabbit.rabbitmq import Vhost
 from support.waiting import until_async
 
 pytestmark = pytest.mark.extended

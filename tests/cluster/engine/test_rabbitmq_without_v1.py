@@ -8,9 +8,9 @@ from ciphermq._common import extensions
 from ciphermq.cluster.catalog.topology import PostgresTopology
 from ciphermq.errors import NotInstalled
 from ciphermq.protocol.topology import QueueSpec
-from support.engine_kit import batch, consume, publish, receive, v1_message
-from support.rabbitmq import Vhost
-from support.servers_kit import running
+from cluster.helpers.servers_kit import running
+from support.queues.engine_kit import batch, consume, publish, receive, v1_message
+from support.rabbit.rabbitmq import Vhost
 from support.waiting import until_async
 
 pytestmark = pytest.mark.extended

@@ -9,7 +9,7 @@ import pytest
 from ciphermq.cluster.move.catalogs import copy_keys, copy_metadata
 from ciphermq.protocol.ids import new_batch_id
 from ciphermq.server.catalog import AtRestKey, SqliteCatalog
-from support.catalog_kit import (
+from support.sql.catalog_kit import (
     AES_KEY,
     NOW_MS,
     Opener,

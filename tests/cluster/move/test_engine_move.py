@@ -26,10 +26,10 @@ from ciphermq.errors import ClusterError, PreconditionFailed, Unfinished
 from ciphermq.server.settings import DatabaseSection
 from ciphermq.server.storage.move_note import MoveFile, MoveNote, MoveStep
 from ciphermq.testing.processes import CommandProcess, TemporaryDeployment, free_port
-from support.nowhere import NOWHERE
-from support.postgres import PASSWORD, USER
-from support.rabbitmq import Vhost, wait_until
-from support.soak import sized
+from support.machine.nowhere import NOWHERE
+from support.rabbit.rabbitmq import Vhost, wait_until
+from support.sql.postgres import PASSWORD, USER
+from support.suite.soak import sized
 
 pytestmark = pytest.mark.extended
 

@@ -25,9 +25,9 @@ from ciphermq.server.broker.queues import QueueEntry
 from ciphermq.server.engine.embedded import EmbeddedEngine
 from ciphermq.server.settings import DatabaseSection
 from ciphermq.server.storage.move_note import MoveFile, MoveNote, MoveStep
-from support.engine_kit import SMALL, WAIT, Payload, batch, publish, receive
-from support.rabbitmq import Vhost, wait_until
-from support.rabbitmq_kit import options
+from cluster.helpers.rabbitmq_kit import options
+from support.queues.engine_kit import SMALL, WAIT, Payload, batch, publish, receive
+from support.rabbit.rabbitmq import Vhost, wait_until
 from support.waiting import until_async
 
 pytestmark = pytest.mark.extended

@@ -21,7 +21,8 @@ from ciphermq.server.broker.queues import QueueEntry
 from ciphermq.server.engine.embedded import EmbeddedEngine
 from ciphermq.server.engine.embedded.outgoing import OutgoingQueues
 from ciphermq.server.storage.move_note import MoveFile, MoveNote, MoveStep
-from support.engine_kit import (
+from cluster.helpers.rabbitmq_kit import options
+from support.queues.engine_kit import (
     SMALL,
     Payload,
     batch,
@@ -31,8 +32,7 @@ from support.engine_kit import (
     publish_at_last,
     receive,
 )
-from support.rabbitmq import Vhost
-from support.rabbitmq_kit import options
+from support.rabbit.rabbitmq import Vhost
 from support.waiting import until_async
 
 pytestmark = pytest.mark.extended

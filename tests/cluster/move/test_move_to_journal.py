@@ -22,7 +22,8 @@ from ciphermq.errors import NoSpace, NotInstalled, PreconditionFailed
 from ciphermq.protocol.topology import Binding, ExchangeSpec, ExchangeType, QueueSpec
 from ciphermq.server.engine.embedded import EmbeddedEngine
 from ciphermq.server.storage.move_note import MoveFile, MoveNote, MoveStep
-from support.engine_kit import (
+from cluster.helpers.rabbitmq_kit import options
+from support.queues.engine_kit import (
     SMALL,
     Payload,
     batch,
@@ -34,8 +35,7 @@ from support.engine_kit import (
     receive,
     v1_message,
 )
-from support.rabbitmq import Vhost
-from support.rabbitmq_kit import options
+from support.rabbit.rabbitmq import Vhost
 from support.waiting import until_async
 
 pytestmark = pytest.mark.extended

@@ -22,9 +22,9 @@ from ciphermq.errors import AccessRefused, NotFound
 from ciphermq.protocol.ids import reply_queue
 from ciphermq.server.settings.access_rules import AccessRule
 from ciphermq.server.settings.values import Address
-from support.background import background_broker
-from support.broker import Broker, running_broker
-from support.deployment import Deployment, make_deployment
+from support.queues.background import background_broker
+from support.queues.broker import Broker, running_broker
+from support.queues.deployment import Deployment, make_deployment
 
 pytestmark = pytest.mark.extended
 

@@ -20,9 +20,9 @@ from ciphermq._common.clock import now_ms
 from ciphermq.cli.main import run
 from ciphermq.client.connection import audit_witness
 from ciphermq.client.identity.files import AUDIT_HEADS
-from support.broker import running_broker
-from support.deployment import make_deployment
-from support.trails import rewrite
+from support.queues.broker import running_broker
+from support.queues.deployment import make_deployment
+from support.security.trails import rewrite
 
 BROKER = "cmq://localhost:7443"
 HOUR_MS = 3_600_000

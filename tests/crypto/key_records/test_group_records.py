@@ -31,8 +31,8 @@ from ciphermq.errors import (
 from ciphermq.protocol import grouprecord
 from ciphermq.protocol.grouprecord import WrappedSecret
 from ciphermq.protocol.suites import Suite
-from support.groups import KEY, altered, group_record, with_member
-from support.sealing import DAY_MS, NOW_MS, MemoryAuthority, Party
+from support.security.groups import KEY, altered, group_record, with_member
+from support.security.sealing import DAY_MS, NOW_MS, MemoryAuthority, Party
 
 SKEW_MS = limits.CLOCK_SKEW * 1000
 OURS = MemoryAuthority()

@@ -28,8 +28,8 @@ from ciphermq.errors import (
     UsageError,
 )
 from ciphermq.protocol import keyrecord, signedrecord
-from support import odd_certificates as odd
-from support.sealing import DAY_MS, NOW_MS, MemoryAuthority, Party
+from support.security import odd_certificates as odd
+from support.security.sealing import DAY_MS, NOW_MS, MemoryAuthority, Party
 
 SKEW_MS = limits.CLOCK_SKEW * 1000
 OURS = MemoryAuthority()

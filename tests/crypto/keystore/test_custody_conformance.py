@@ -22,7 +22,7 @@ from ciphermq.crypto.keystore.signatures import FileSigner
 from ciphermq.crypto.pki import profiles
 from ciphermq.errors import CertificateError, WrapRefused
 from ciphermq.protocol.suites import SESSION_KEY_SIZE, Suite
-from support.softhsm import make_softhsm, require
+from support.security.softhsm import make_softhsm, require
 
 INFO = b"a batch, a receiver, a key"
 SESSION_KEY = bytes(range(SESSION_KEY_SIZE))

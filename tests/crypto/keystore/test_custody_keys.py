@@ -11,7 +11,7 @@ import pytest
 from ciphermq.crypto.keystore import keys
 from ciphermq.errors import IdentityError, KeyRecordMalformed, WrapRefused
 from ciphermq.protocol.suites import Suite
-from support import hpke
+from support.security import hpke
 
 VECTORS = json.loads((Path(__file__).parents[2] / "vectors" / "hpke_rfc9180.json").read_text())
 SUITES = list(Suite)

@@ -20,7 +20,7 @@ from ciphermq.client.identity import bundle
 from ciphermq.crypto.pki import keyfile
 from ciphermq.errors import CertificateError, IdentityError
 from ciphermq.transport import tls
-from support.deployment import Deployment, make_deployment
+from support.queues.deployment import Deployment, make_deployment
 
 Write = Callable[[bytes], Path]
 

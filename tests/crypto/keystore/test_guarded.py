@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from ciphermq.crypto.keystore.guarded import Guarded, View
-from support.pages import blocks
+from support.user.pages import blocks
 
 USES: dict[str, Callable[[View[str, int]], Any]] = {
     "get": lambda view: view["a"],

@@ -8,8 +8,8 @@ import pytest
 
 from ciphermq import hsm as module
 from ciphermq.errors import IdentityError, PinError, TokenAway, TokenError, UsageError
-from support.pages import DOCS, blocks
-from support.softhsm import PIN, SoftHsm, make_softhsm
+from support.security.softhsm import PIN, SoftHsm, make_softhsm
+from support.user.pages import DOCS, blocks
 
 pytestmark = pytest.mark.extended
 

@@ -14,7 +14,7 @@ from ciphermq.crypto.keystore.files import FileOpener, decode_key, encode_key, i
 from ciphermq.crypto.keystore.signatures import FileSigner
 from ciphermq.errors import CertificateError, IdentityError, PassphraseError
 from ciphermq.protocol.suites import Suite
-from support.sealing import MemoryAuthority
+from support.security.sealing import MemoryAuthority
 
 SECRET = b"correct horse battery staple"
 CHEAP = passphrase.CHEAP

@@ -31,8 +31,8 @@ from ciphermq.crypto.keystore.pkcs11.signer import TokenSigner, TokenSigningKey
 from ciphermq.crypto.keystore.pkcs11.token import TOKEN_KEY_TIMEOUT, Token
 from ciphermq.errors import PinError, TokenAway, TokenError, TokenKeyUnclear, UsageError
 from ciphermq.protocol.suites import Suite
-from support.faulty import Faults, put_between
-from support.softhsm import SoftHsm, make_softhsm
+from support.security.faulty import Faults, put_between
+from support.security.softhsm import SoftHsm, make_softhsm
 
 SESSION_KEY = bytes(range(32))
 

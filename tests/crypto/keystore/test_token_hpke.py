@@ -16,7 +16,7 @@ from ciphermq.crypto.keystore import hpke, keys
 from ciphermq.crypto.keystore.pkcs11.opener import TokenOpener
 from ciphermq.errors import WrapRefused
 from ciphermq.protocol.suites import Suite
-from support.softhsm import make_softhsm
+from support.security.softhsm import make_softhsm
 
 VECTORS = json.loads((Path(__file__).parents[2] / "vectors" / "hpke_rfc9180.json").read_text())
 (VECTOR,) = (each for each in VECTORS["vectors"] if each["suite"] == "P256")

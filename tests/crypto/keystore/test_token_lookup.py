@@ -35,9 +35,9 @@ from ciphermq.errors import (
 )
 from crypto.keystore.test_token import opens
 from crypto.keystore.test_token_of_others import certify
-from support.faulty import put_between
 from support.released import RELEASE_B3, environment, source_of
-from support.softhsm import PIN, SoftHsm, make_softhsm
+from support.security.faulty import put_between
+from support.security.softhsm import PIN, SoftHsm, make_softhsm
 
 pytestmark = pytest.mark.extended
 

@@ -25,8 +25,8 @@ from ciphermq.crypto.keystore.pkcs11.token import Token
 from ciphermq.errors import PinError, TokenAway, TokenError, TokenKeyUnclear, WrapRefused
 from ciphermq.protocol.suites import Suite
 from crypto.keystore.test_token import assert_runs, opens
-from support.faulty import Faults, put_between
-from support.softhsm import PIN, SoftHsm, make_softhsm
+from support.security.faulty import Faults, put_between
+from support.security.softhsm import PIN, SoftHsm, make_softhsm
 
 pytestmark = pytest.mark.extended
 

@@ -27,8 +27,8 @@ from ciphermq.errors import (
     TokenError,
     TokenKeyUnclear,
 )
-from support.faulty import put_between
-from support.softhsm import SoftHsm, make_softhsm
+from support.security.faulty import put_between
+from support.security.softhsm import SoftHsm, make_softhsm
 
 SECRET = b"what the disk must not show"
 PURPOSE = "a test"

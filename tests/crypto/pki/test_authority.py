@@ -27,8 +27,8 @@ from ciphermq.errors import (
     PassphraseError,
     UsageError,
 )
-from support import odd_certificates as odd
-from support.odd_certificates import DAY_MS, NOW_MS
+from support.security import odd_certificates as odd
+from support.security.odd_certificates import DAY_MS, NOW_MS
 
 YEAR_MS = 365 * DAY_MS
 

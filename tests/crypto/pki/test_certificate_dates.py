@@ -6,8 +6,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from ciphermq.crypto.pki import dates
-from support import odd_certificates as odd
-from support.odd_certificates import DAY_MS, NOW_MS
+from support.security import odd_certificates as odd
+from support.security.odd_certificates import DAY_MS, NOW_MS
 
 
 def test_a_certificate_is_warned_about_for_thirty_days() -> None:

@@ -24,8 +24,8 @@ from ciphermq.errors import (
     SenderRevoked,
     UntrustedSender,
 )
-from support import odd_certificates as odd
-from support.odd_certificates import DAY_MS, NOW_MS
+from support.security import odd_certificates as odd
+from support.security.odd_certificates import DAY_MS, NOW_MS
 
 SKEW_MS = limits.CLOCK_SKEW * 1000
 ISSUER = odd.authority(name="ours")

@@ -12,7 +12,7 @@ from ciphermq.crypto.pki import names, profiles
 from ciphermq.crypto.pki.profiles import Issuer
 from ciphermq.errors import CertificateError, UsageError
 from ciphermq.protocol import ids
-from support import odd_certificates as odd
+from support.security import odd_certificates as odd
 
 
 @pytest.fixture(scope="module")

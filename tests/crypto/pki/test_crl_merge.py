@@ -9,8 +9,8 @@ import pytest
 from ciphermq.crypto.pki.crl import RevocationList
 from ciphermq.crypto.pki.crl_merge import merge, without_redundant
 from ciphermq.crypto.pki.verify import ChainVerifier
-from support import odd_certificates as odd
-from support.odd_certificates import DAY_MS, NOW_MS
+from support.security import odd_certificates as odd
+from support.security.odd_certificates import DAY_MS, NOW_MS
 
 CA, OTHER = odd.authority(), odd.authority(name="another")
 

@@ -12,8 +12,8 @@ from ciphermq.crypto.pki.crl import RevocationList
 from ciphermq.crypto.pki.profiles import Issuer
 from ciphermq.crypto.pki.verify import ChainVerifier
 from ciphermq.errors import ClockWrong, RevocationListStale
-from support import odd_certificates as odd
-from support.odd_certificates import DAY_MS, NOW_MS
+from support.security import odd_certificates as odd
+from support.security.odd_certificates import DAY_MS, NOW_MS
 
 ISSUER = odd.authority()
 GOOD = odd.crl(ISSUER, number=7, revoked=[5, 2**158])

@@ -13,8 +13,8 @@ from msgspec import structs
 
 from ciphermq.crypto.pki.authority import Authority
 from ciphermq.errors import AuthorityError
-from support import odd_certificates as odd
-from support.odd_certificates import DAY_MS, NOW_MS
+from support.security import odd_certificates as odd
+from support.security.odd_certificates import DAY_MS, NOW_MS
 
 
 @pytest.fixture

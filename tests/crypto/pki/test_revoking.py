@@ -12,8 +12,8 @@ from cryptography.hazmat.primitives import serialization
 from ciphermq.crypto.pki import keyfile, revoke
 from ciphermq.crypto.pki.authority import Authority
 from ciphermq.errors import AuthorityError, CertificateError, UsageError
-from support import odd_certificates as odd
-from support.odd_certificates import DAY_MS, NOW_MS
+from support.security import odd_certificates as odd
+from support.security.odd_certificates import DAY_MS, NOW_MS
 
 
 @pytest.fixture

@@ -13,7 +13,7 @@ from cryptography.x509.oid import ExtendedKeyUsageOID
 
 from ciphermq.crypto.pki.profiles import Issuer
 from ciphermq.crypto.pki.tls import client_context
-from support.odd_certificates import DAY_MS, authority, certificate, key
+from support.security.odd_certificates import DAY_MS, authority, certificate, key
 
 _NOW_MS = int(time.time() * 1000)
 _DATES = {"start_ms": _NOW_MS - DAY_MS, "end_ms": _NOW_MS + DAY_MS}

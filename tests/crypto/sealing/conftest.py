@@ -6,7 +6,7 @@ import pytest
 
 from ciphermq.crypto.pki.verify import ChainVerifier
 from ciphermq.protocol.suites import Suite
-from support.sealing import MemoryAuthority, Party, Recipe
+from support.security.sealing import MemoryAuthority, Party, Recipe
 
 
 @pytest.fixture(scope="session")

@@ -14,7 +14,7 @@ from ciphermq.crypto.sealing.seal import seal
 from ciphermq.errors import BadSignature, WrapRefused
 from ciphermq.protocol import envelope
 from ciphermq.protocol.body import Body
-from support.sealing import BATCH_ID, NOW_MS, Party, Recipe
+from support.security.sealing import BATCH_ID, NOW_MS, Party, Recipe
 
 
 def test_the_public_commitment_does_not_decrypt_the_body(recipe: Recipe) -> None:

@@ -17,8 +17,8 @@ from ciphermq.errors import WrapRefused
 from ciphermq.protocol import envelope, ids
 from ciphermq.protocol.body import Body
 from ciphermq.protocol.suites import Suite
-from support import hpke
-from support.sealing import NOW_MS, Party
+from support.security import hpke
+from support.security.sealing import NOW_MS, Party
 
 HYBRID = Suite.MLKEM768_X25519
 PRIVATE = keys.generate(HYBRID)

@@ -19,7 +19,7 @@ from ciphermq.crypto.pki.verify import ChainVerifier
 from ciphermq.crypto.sealing.open import open_batch
 from ciphermq.protocol.envelope import ReceiverRef
 from ciphermq.protocol.suites import Suite
-from support.sealing import DAY_MS, NOW_MS, MemoryAuthority, Party, Recipe
+from support.security.sealing import DAY_MS, NOW_MS, MemoryAuthority, Party, Recipe
 
 SKEW_MS = limits.CLOCK_SKEW * 1000
 

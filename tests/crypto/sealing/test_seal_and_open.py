@@ -25,7 +25,7 @@ from ciphermq.protocol import envelope, ids
 from ciphermq.protocol.body import Body
 from ciphermq.protocol.message import OutgoingMessage
 from ciphermq.protocol.suites import Suite
-from support.sealing import NOW_MS, MemoryAuthority, Party
+from support.security.sealing import NOW_MS, MemoryAuthority, Party
 
 MESSAGES = [
     OutgoingMessage(b"plain", sent_ms=NOW_MS - 5),

@@ -38,7 +38,7 @@ from ciphermq.errors import (
 )
 from ciphermq.protocol import envelope
 from ciphermq.protocol.body import Body
-from support.sealing import BATCH_ID, NOW_MS, Party, Recipe
+from support.security.sealing import BATCH_ID, NOW_MS, Party, Recipe
 
 
 class Parts(NamedTuple):

@@ -23,8 +23,8 @@ from ciphermq.protocol.body import Body
 from ciphermq.protocol.envelope import Header, ReceiverRef
 from ciphermq.protocol.message import OutgoingMessage
 from ciphermq.protocol.suites import Suite
-from support import hpke
-from support.sealing import DeterministicSigner
+from support.security import hpke
+from support.security.sealing import DeterministicSigner
 
 PATH = Path(__file__).parents[2] / "vectors" / "batches.json"
 VECTORS = json.loads(PATH.read_text(encoding="utf-8"))

@@ -26,7 +26,7 @@ from ciphermq.crypto.keystore.files import FileOpener
 from ciphermq.crypto.pki import keyfile, names, pem, profiles
 from ciphermq.protocol.suites import Suite
 from fuzz.inputs import der
-from support.sealing import DAY_MS, NOW_MS, DeterministicSigner, Party
+from support.security.sealing import DAY_MS, NOW_MS, DeterministicSigner, Party
 
 _ECDSA_SHA384 = bytes.fromhex("300a06082a8648ce3d040303")
 ISSUED_MS = NOW_MS - DAY_MS

@@ -33,8 +33,8 @@ from ciphermq.proxy.sealing import broker_methods, frames, stream
 from fuzz.outcome import no_refusal
 from fuzz.targets import _steps as steps
 from fuzz.targets._steps import content, frame, heads, parts, script, short
-from support.sealed_amqp import Company
-from support.sealed_session import Session
+from support.rabbit.sealed_amqp import Company
+from support.rabbit.sealed_session import Session
 
 (
     CLIENT_RAW, CLIENT_METHOD, CONSUME, GET, PUBLISH,

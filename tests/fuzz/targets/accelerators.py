@@ -32,7 +32,7 @@ from fuzz.outcome import no_refusal
 from fuzz.sanitizers import exact, only_first
 from fuzz.targets import _steps as steps
 from fuzz.targets._steps import FRAME, LARGE, MESSAGES, RAW, REPEAT, START_OK, script
-from support.languages import FUNCTIONS
+from support.rabbit.languages import FUNCTIONS
 
 NEEDS = ("amqp", "proxy")
 COVERS = (

@@ -39,8 +39,8 @@ from fuzz import inputs
 from fuzz.outcome import no_refusal
 from fuzz.targets import _pki
 from fuzz.targets._frames import DEAD
-from support import hpke
-from support.sealing import DAY_MS, NOW_MS, SESSION_KEY, Recipe
+from support.security import hpke
+from support.security.sealing import DAY_MS, NOW_MS, SESSION_KEY, Recipe
 
 COVERS = (
     "ciphermq.protocol.envelope",

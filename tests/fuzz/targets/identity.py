@@ -51,7 +51,7 @@ from ciphermq.protocol.v1_format import SessionSeal
 from fuzz import inputs
 from fuzz.outcome import no_refusal
 from fuzz.targets import _pki
-from support.sealing import DAY_MS, NOW_MS, Party
+from support.security.sealing import DAY_MS, NOW_MS, Party
 
 COVERS = (
     "ciphermq.client.identity.files",

@@ -46,8 +46,8 @@ from ciphermq.server.journal.repair import repair
 from ciphermq.server.journal.segments import segment_path
 from fuzz import inputs
 from fuzz.outcome import no_refusal
-from support.engine_kit import WAIT, batch
-from support.journal_faults import SimDisk
+from support.queues.engine_kit import WAIT, batch
+from support.queues.journal_faults import SimDisk
 
 COVERS = (
     "ciphermq.server.journal.format",

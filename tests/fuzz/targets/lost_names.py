@@ -17,7 +17,7 @@ from ciphermq.protocol.cmq2 import frames
 from ciphermq.server.lost_names import LostNames
 from ciphermq.server.storage.names import RECOVERY, NameList, read_names, write_names
 from fuzz.outcome import no_refusal
-from support.sealing import NOW_MS
+from support.security.sealing import NOW_MS
 
 COVERS = ("ciphermq.server.lost_names", "ciphermq.server.storage.names")
 MUTATIONS = 60

@@ -34,7 +34,7 @@ from ciphermq.protocol.numbering import Numbering, Run
 from fuzz import inputs
 from fuzz.outcome import no_refusal
 from fuzz.targets import _pki
-from support.sealing import NOW_MS
+from support.security.sealing import NOW_MS
 
 COVERS = (
     "ciphermq.protocol.numbering",

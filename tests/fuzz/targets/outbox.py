@@ -46,7 +46,7 @@ from ciphermq.protocol.receipt import Receipt, ranges_of
 from fuzz import inputs
 from fuzz.outcome import no_refusal
 from fuzz.targets import _pki
-from support.sealing import DAY_MS, NOW_MS
+from support.security.sealing import DAY_MS, NOW_MS
 
 COVERS = (
     "ciphermq.crypto.sealing.rows",

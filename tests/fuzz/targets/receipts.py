@@ -18,7 +18,7 @@ from ciphermq.protocol.receipt import Receipt, ranges_of
 from fuzz import inputs
 from fuzz.outcome import no_refusal
 from fuzz.targets import _pki
-from support.sealing import NOW_MS
+from support.security.sealing import NOW_MS
 
 COVERS = ("ciphermq.protocol.receipt", "ciphermq.crypto.receipts", "ciphermq.client.outbox.proofs")
 

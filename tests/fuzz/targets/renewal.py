@@ -37,7 +37,7 @@ from ciphermq.server.renewal.desk import RenewalDesk
 from fuzz import inputs
 from fuzz.outcome import no_refusal
 from fuzz.targets import _pki
-from support.sealing import DAY_MS, NOW_MS
+from support.security.sealing import DAY_MS, NOW_MS
 
 COVERS = (
     "ciphermq.crypto.pki.renewal_request",

@@ -12,7 +12,7 @@ import sys
 import time
 from pathlib import Path
 
-from support.pages import ROOT, blocks, commands, programs
+from support.user.pages import ROOT, blocks, commands, programs
 
 HERE = Path(__file__).parent
 PAGE = "operations/one-server"

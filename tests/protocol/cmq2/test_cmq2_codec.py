@@ -19,7 +19,7 @@ from ciphermq.protocol.cmq2.frames import (
     PublishFrame,
 )
 from ciphermq.protocol.cmq2.rules import RULES
-from support.frames import any_frame, example
+from protocol.helpers.frames import any_frame, example
 
 
 def body_of(frame: Frame) -> bytes:

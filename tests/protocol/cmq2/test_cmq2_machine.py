@@ -31,7 +31,7 @@ from ciphermq.protocol.cmq2.frames import (
 )
 from ciphermq.protocol.cmq2.machine import Cmq2Machine, new_scratch
 from ciphermq.protocol.cmq2.rules import MAX_FRAME, Role
-from support.frames import greeted, to_server, transfer
+from protocol.helpers.frames import greeted, to_server, transfer
 
 
 def pieces(data: bytes, sizes: Iterator[int]) -> Iterator[bytes]:

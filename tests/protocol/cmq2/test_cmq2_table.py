@@ -17,7 +17,7 @@ from ciphermq.protocol.cmq2.frames import (
 )
 from ciphermq.protocol.cmq2.machine import Cmq2Machine
 from ciphermq.protocol.cmq2.rules import LENGTHS, RULES, ConnectionState, Role
-from support.frames import example, greeted, transfer
+from protocol.helpers.frames import example, greeted, transfer
 
 ONLY_CLIENTS = {
     *("PUBLISH", "ACK", "NACK", "DECLARE", "DELETE", "BIND", "UNBIND", "CONSUME", "CANCEL"),

@@ -15,7 +15,7 @@ from ciphermq.protocol.cmq2.codec import HEAD, encode
 from ciphermq.protocol.cmq2.frames import Frame, FrameType, Hello
 from ciphermq.protocol.cmq2.machine import Cmq2Machine
 from ciphermq.protocol.cmq2.rules import Role
-from support.frames import any_frame
+from protocol.helpers.frames import any_frame
 
 pytestmark = pytest.mark.extended
 

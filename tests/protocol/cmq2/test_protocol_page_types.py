@@ -23,8 +23,8 @@ from ciphermq.protocol.cmq2.frames import FrameType, Packed
 from ciphermq.protocol.cmq2.rules import RULES
 from ciphermq.protocol.topology import QUEUE_PROPERTIES, DeadInfo, ExchangeSpec, QueueSpec
 from ciphermq.server.engine.interface import Guarantees
-from support.broker import Broker, running_broker
-from support.deployment import Deployment, make_deployment
+from support.queues.broker import Broker, running_broker
+from support.queues.deployment import Deployment, make_deployment
 
 PAGE = Path(__file__).parents[3].joinpath("docs/internals/cmq2.md").read_text()
 MEMBER = re.compile(

@@ -12,8 +12,8 @@ from ciphermq.errors import AmqpFault
 from ciphermq.proxy.amqp import fast_scan, frames
 from ciphermq.proxy.amqp.frames import Frame, FrameReader, Scanner
 from ciphermq.proxy.amqp.methods import CLOSE_OK, HEARTBEAT_FRAME, close
-from support.languages import LANGUAGES, language
-from support.sessions import frame, method
+from proxy.helpers.sessions import frame, method
+from support.rabbit.languages import LANGUAGES, language
 
 LIMIT = 131_072
 

@@ -18,7 +18,7 @@ from ciphermq.proxy.amqp.handshake import (
     Handshake,
     HandshakeState,
 )
-from support.sessions import (
+from proxy.helpers.sessions import (
     HEADER,
     OPEN,
     OPEN_OK,

@@ -12,8 +12,8 @@ from ciphermq.errors import AmqpFault
 from ciphermq.proxy.amqp import methods, properties
 from ciphermq.proxy.amqp.frames import FrameReader
 from ciphermq.proxy.amqp.properties import AMQP_FIELDS
-from support.languages import LANGUAGES, language
-from support.sessions import CAPABLE, long, open_, short, start_ok, text
+from proxy.helpers.sessions import CAPABLE, long, open_, short, start_ok, text
+from support.rabbit.languages import LANGUAGES, language
 
 EVERY_TYPE = b"".join(
     short(b"field-" + bytes([letter])) + bytes([letter]) + value

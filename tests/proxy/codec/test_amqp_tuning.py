@@ -10,7 +10,7 @@ from ciphermq.errors import AmqpFault
 from ciphermq.proxy.amqp import methods, tuning
 from ciphermq.proxy.amqp.frames import Fragmenter, FrameReader
 from ciphermq.proxy.amqp.tuning import Tune
-from support.sessions import frame, method, tune_ok
+from proxy.helpers.sessions import frame, method, tune_ok
 
 OFFERED = Tune(2047, 131_072, 60)
 

@@ -17,7 +17,7 @@ from ciphermq.proxy.amqp.frames import FrameReader, Scanner
 from ciphermq.proxy.amqp.handshake import AmqpRole, Handshake, HandshakeState
 from ciphermq.proxy.model import ProxyTimeouts
 from ciphermq.proxy.session.endpoint import UnsentBytes
-from support.sessions import (
+from proxy.helpers.sessions import (
     HEADER,
     OPEN,
     OPEN_OK,

@@ -18,7 +18,7 @@ from ciphermq.proxy.control.commands import execute, failure, help_text
 from ciphermq.proxy.control.lines import parse_line
 from ciphermq.proxy.control.rules import with_addresses
 from ciphermq.proxy.model import Backend, Configuration
-from support.certificates import Certificates
+from support.security.certificates import Certificates
 
 
 @pytest.fixture

@@ -11,9 +11,17 @@ from typing import NoReturn
 
 import pytest
 
-from support.direct_and_proxied import Endpoints, ProxiedNode
-from support.proxy import Proxy
-from support.rabbitmq import Node, RabbitMQ, blue, green, rabbitmq, rabbitmq_alone, rabbitmq_shared
+from proxy.helpers.direct_and_proxied import Endpoints, ProxiedNode
+from support.rabbit.proxy import Proxy
+from support.rabbit.rabbitmq import (
+    Node,
+    RabbitMQ,
+    blue,
+    green,
+    rabbitmq,
+    rabbitmq_alone,
+    rabbitmq_shared,
+)
 
 HERE = Path(__file__).parent / "node"
 

@@ -10,7 +10,7 @@ import aiormq
 import pytest
 from aio_pika import DeliveryMode, Message
 
-from support.direct_and_proxied import Endpoint, Endpoints, published
+from proxy.helpers.direct_and_proxied import Endpoint, Endpoints, published
 
 pytestmark = pytest.mark.extended
 

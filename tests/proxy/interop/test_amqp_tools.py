@@ -8,7 +8,7 @@ import subprocess
 
 import pytest
 
-from support.direct_and_proxied import Endpoint, Endpoints
+from proxy.helpers.direct_and_proxied import Endpoint, Endpoints
 
 pytestmark = pytest.mark.extended
 

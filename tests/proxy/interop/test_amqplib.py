@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from support.direct_and_proxied import Endpoint, Endpoints
+from proxy.helpers.direct_and_proxied import Endpoint, Endpoints
 
 pytestmark = pytest.mark.extended
 

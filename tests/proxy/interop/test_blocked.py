@@ -16,9 +16,9 @@ from test_amqplib import HERE
 from test_kombu import connection_to
 from test_pika import connected
 
-from support.direct_and_proxied import Endpoint, ProxiedNode
-from support.proxy import Proxy
-from support.rabbitmq import RabbitMQ, Vhost, wait_until
+from proxy.helpers.direct_and_proxied import Endpoint, ProxiedNode
+from support.rabbit.proxy import Proxy
+from support.rabbit.rabbitmq import RabbitMQ, Vhost, wait_until
 
 pytestmark = pytest.mark.extended
 

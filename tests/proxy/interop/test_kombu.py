@@ -8,7 +8,7 @@ import amqp.exceptions
 import pytest
 
 import kombu
-from support.direct_and_proxied import Endpoint, Endpoints
+from proxy.helpers.direct_and_proxied import Endpoint, Endpoints
 
 pytestmark = pytest.mark.extended
 

@@ -12,7 +12,7 @@ import pika
 import pytest
 from pika.adapters.blocking_connection import BlockingChannel, BlockingConnection
 
-from support.direct_and_proxied import Endpoint, Endpoints, published
+from proxy.helpers.direct_and_proxied import Endpoint, Endpoints, published
 
 pytestmark = pytest.mark.extended
 

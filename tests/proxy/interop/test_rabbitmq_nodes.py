@@ -8,7 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 import aiormq
 import pytest
 
-from support.rabbitmq import Node, RabbitMQ
+from support.rabbit.rabbitmq import Node, RabbitMQ
 
 pytestmark = pytest.mark.extended
 

@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
+from proxy.helpers.direct_and_proxied import Endpoints
 from proxy.interop.test_pika import connected
-from support.direct_and_proxied import Endpoints
-from support.pages import blocks
+from support.user.pages import blocks
 
 pytestmark = pytest.mark.extended
 

@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from support.moving import Site
-from support.proxy import Proxy
-from support.rabbitmq import Node, RabbitMQ, newer
+from support.rabbit.moving import Site
+from support.rabbit.proxy import Proxy
+from support.rabbit.rabbitmq import Node, RabbitMQ, newer
 
 __all__ = ["crossing", "crossing_alone", "newer", "site"]
 

@@ -13,9 +13,9 @@ from yarl import URL
 
 from ciphermq.proxy.migration import limits, main, methods
 from ciphermq.proxy.migration.amqp_client import AmqpAddress, AmqpClient
-from support.moving import Site
-from support.rabbitmq import wait_until
-from support.traffic import Consumer, idle_consumers
+from proxy.helpers.traffic import Consumer, idle_consumers
+from support.rabbit.moving import Site
+from support.rabbit.rabbitmq import wait_until
 
 pytestmark = pytest.mark.extended
 

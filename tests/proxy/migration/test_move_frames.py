@@ -10,7 +10,7 @@ import pytest
 from ciphermq.errors import AmqpFault, MoveError
 from ciphermq.proxy.migration.amqp_client import AmqpAddress, AmqpClient
 from ciphermq.proxy.migration.message import MovedMessage, empty
-from support.sessions import frame
+from proxy.helpers.sessions import frame
 
 pytestmark = pytest.mark.extended
 

@@ -14,8 +14,8 @@ from ciphermq.proxy.migration.broker import MoveEnd, trust
 from ciphermq.proxy.migration.keep_alive import KeepAliveConsumers
 from ciphermq.proxy.migration.queue_drain import Drained, MovedQueue, QueueDrain
 from ciphermq.proxy.migration.record import Side
-from support.draining import broker, links, read, ways
-from support.rabbitmq import Node, wait_until
+from proxy.helpers.draining import broker, links, read, ways
+from support.rabbit.rabbitmq import Node, wait_until
 
 pytestmark = pytest.mark.extended
 

@@ -10,10 +10,10 @@ import pytest
 
 from ciphermq.proxy.migration import limits
 from ciphermq.proxy.migration.main import DONE, STOPPED
-from support.moving import Site
-from support.proxy import Proxy
-from support.rabbitmq import RabbitMQ
-from support.traffic import Consumer
+from proxy.helpers.traffic import Consumer
+from support.rabbit.moving import Site
+from support.rabbit.proxy import Proxy
+from support.rabbit.rabbitmq import RabbitMQ
 
 pytestmark = pytest.mark.extended
 

@@ -11,7 +11,7 @@ import pytest
 from ciphermq.errors import CipherMQError, ConnectFailed, ConnectionLost, MoveError, TlsFailed
 from ciphermq.proxy.migration.amqp_client import AmqpAddress, AmqpClient
 from ciphermq.testing.processes import free_port
-from support.rabbitmq import Node, wait_until
+from support.rabbit.rabbitmq import Node, wait_until
 
 pytestmark = pytest.mark.extended
 

@@ -16,8 +16,8 @@ from ciphermq.proxy.migration.control import ProxyControl
 from ciphermq.proxy.migration.plan import MoveOptions
 from ciphermq.proxy.migration.record import MoveRecord, MoveRecordStore, Side
 from ciphermq.testing.processes import free_port
-from support.moving import Site
-from support.rabbitmq import Node
+from support.rabbit.moving import Site
+from support.rabbit.rabbitmq import Node
 
 pytestmark = pytest.mark.extended
 

@@ -11,10 +11,10 @@ import aiormq
 import pytest
 
 from ciphermq.proxy.migration.main import REFUSED
-from support.moving import Site
-from support.proxy import Proxy
-from support.rabbitmq import Node
-from support.traffic import Consumer, idle_consumers
+from proxy.helpers.traffic import Consumer, idle_consumers
+from support.rabbit.moving import Site
+from support.rabbit.proxy import Proxy
+from support.rabbit.rabbitmq import Node
 
 pytestmark = pytest.mark.extended
 

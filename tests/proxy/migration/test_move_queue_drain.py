@@ -25,8 +25,8 @@ from ciphermq.proxy.migration.moved_queue import (
     temporary_name,
 )
 from ciphermq.proxy.migration.queue_drain import MOVE_IN_FLIGHT, QueueDrain
-from support.draining import channel_to, links, read, ways
-from support.rabbitmq import Node, Vhost, wait_until
+from proxy.helpers.draining import channel_to, links, read, ways
+from support.rabbit.rabbitmq import Node, Vhost, wait_until
 
 pytestmark = pytest.mark.extended
 

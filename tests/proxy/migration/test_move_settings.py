@@ -14,10 +14,10 @@ import pytest
 
 from ciphermq.proxy.migration.main import DONE, LEFT, REFUSED
 from ciphermq.proxy.migration.queue_drain import MOVE_IN_FLIGHT
-from support.moving import Site
-from support.proxy import Proxy
-from support.rabbitmq import Node, RabbitMQ, wait_until
-from support.traffic import Consumer
+from proxy.helpers.traffic import Consumer
+from support.rabbit.moving import Site
+from support.rabbit.proxy import Proxy
+from support.rabbit.rabbitmq import Node, RabbitMQ, wait_until
 
 pytestmark = pytest.mark.extended
 

@@ -23,10 +23,10 @@ from ciphermq.proxy.migration import limits as migration_limits
 from ciphermq.proxy.migration.main import DONE, REFUSED, STOPPED, UNREACHABLE
 from ciphermq.proxy.migration.moved_queue import is_ours
 from ciphermq.testing.processes import free_port
-from support.moving import Site
-from support.rabbitmq import wait_until
-from support.soak import sized
-from support.traffic import Consumer, Publisher
+from proxy.helpers.traffic import Consumer, Publisher
+from support.rabbit.moving import Site
+from support.rabbit.rabbitmq import wait_until
+from support.suite.soak import sized
 
 pytestmark = pytest.mark.extended
 

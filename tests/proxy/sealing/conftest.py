@@ -11,10 +11,10 @@ import pytest
 from pika.adapters.blocking_connection import BlockingChannel
 
 from ciphermq.amqp.records import export_records
-from support.deployment import make_deployment
-from support.proxy import Proxy
-from support.rabbitmq import Node, Vhost
-from support.sealed_amqp import Company
+from support.queues.deployment import make_deployment
+from support.rabbit.proxy import Proxy
+from support.rabbit.rabbitmq import Node, Vhost
+from support.rabbit.sealed_amqp import Company
 
 
 class Shop:

@@ -15,8 +15,16 @@ from ciphermq.amqp import property_list
 from ciphermq.amqp.field_table import FIXED_FIELDS
 from ciphermq.amqp.property_values import DEPTH_LIMIT
 from ciphermq.errors import BodyRefused, RuleNotTaken, UsageError
-from support.sealed_amqp import Company
-from support.sealed_session import Session, body_of, deliver, properties_of, publish, reason, text
+from support.rabbit.sealed_amqp import Company
+from support.rabbit.sealed_session import (
+    Session,
+    body_of,
+    deliver,
+    properties_of,
+    publish,
+    reason,
+    text,
+)
 
 NAMES = st.binary(max_size=6) | st.sampled_from(
     [

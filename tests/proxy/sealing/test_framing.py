@@ -17,8 +17,8 @@ from ciphermq.proxy import limits
 from ciphermq.proxy.amqp.methods import HEARTBEAT_FRAME
 from ciphermq.proxy.sealing import broker_methods, frames
 from ciphermq.proxy.sealing.stream import MOST_HEADER
-from support.sealed_amqp import Company
-from support.sealed_session import (
+from support.rabbit.sealed_amqp import Company
+from support.rabbit.sealed_session import (
     OWN_CHANNEL,
     Session,
     acknowledge,

@@ -11,8 +11,8 @@ from ciphermq.amqp import property_list
 from ciphermq.amqp.limits import AMQP_MESSAGE
 from ciphermq.errors import CipherMQError
 from ciphermq.proxy.sealing import frames
-from support.sealed_amqp import Company
-from support.sealed_session import (
+from support.rabbit.sealed_amqp import Company
+from support.rabbit.sealed_session import (
     OWN_CHANNEL,
     Session,
     body_of,

@@ -22,10 +22,10 @@ from ciphermq.proxy.amqp import methods
 from ciphermq.proxy.model import Listener, PublishRule, SealingSettings
 from ciphermq.proxy.sealing import frames
 from ciphermq.proxy.sealing.service import SealingService
-from support import amqp as peers
-from support.proxy import Proxy
-from support.sealed_amqp import Company
-from support.sealed_session import (
+from support.rabbit import amqp as peers
+from support.rabbit.proxy import Proxy
+from support.rabbit.sealed_amqp import Company
+from support.rabbit.sealed_session import (
     BILLING,
     ORDERS,
     OWN_CHANNEL,

@@ -16,7 +16,7 @@ from pika.exceptions import ChannelClosedByBroker
 
 from ciphermq.amqp import property_list
 from ciphermq.testing.processes import free_port
-from support.rabbitmq import Vhost, wait_until
+from support.rabbit.rabbitmq import Vhost, wait_until
 
 pytestmark = pytest.mark.extended
 

@@ -8,7 +8,7 @@ import sys
 
 import pytest
 
-from support.rabbitmq import require_rabbitmq
+from support.rabbit.rabbitmq import require_rabbitmq
 
 pytestmark = pytest.mark.extended
 

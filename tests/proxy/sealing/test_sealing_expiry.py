@@ -24,8 +24,8 @@ from ciphermq.errors import IdentityError, KeyRecordExpired, RevocationListStale
 from ciphermq.proxy.model import ConsumeRule, PublishRule, SealingSettings
 from ciphermq.proxy.sealing.service import SealingService
 from ciphermq.testing.processes import free_port
-from support.proxy import Proxy
-from support.sealed_amqp import Company
+from support.rabbit.proxy import Proxy
+from support.rabbit.sealed_amqp import Company
 from support.waiting import until
 
 REFERENCE = Path(__file__).resolve().parents[3] / "docs/extensions/sealed-amqp.md"

@@ -11,8 +11,8 @@ from ciphermq.amqp import format as amqp_format
 from ciphermq.amqp import property_list
 from ciphermq.proxy.sealing import frames
 from ciphermq.proxy.sealing.fast_path import DeliveryFastPath, PublishFastPath
-from support.sealed_amqp import Company
-from support.sealed_session import Session, content, text
+from support.rabbit.sealed_amqp import Company
+from support.rabbit.sealed_session import Session, content, text
 
 PROPERTIES = [
     {},

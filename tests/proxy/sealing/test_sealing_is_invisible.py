@@ -10,7 +10,7 @@ import pika
 import pytest
 
 import amqp
-from support.rabbitmq import Vhost, wait_until
+from support.rabbit.rabbitmq import Vhost, wait_until
 
 pytestmark = pytest.mark.extended
 

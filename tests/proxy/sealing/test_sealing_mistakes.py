@@ -21,10 +21,10 @@ from ciphermq.proxy.control.commands import execute
 from ciphermq.proxy.control.lines import parse_line
 from ciphermq.proxy.model import Configuration, SealingSettings
 from ciphermq.proxy.sealing import frames
-from support.amqp import Broker, Closed, connect
-from support.proxy import Proxy
-from support.sealed_amqp import Company
-from support.sealed_session import (
+from support.rabbit.amqp import Broker, Closed, connect
+from support.rabbit.proxy import Proxy
+from support.rabbit.sealed_amqp import Company
+from support.rabbit.sealed_session import (
     BILLING,
     ORDERS,
     Session,

@@ -15,9 +15,9 @@ import pytest
 
 import ciphermq.sync
 from ciphermq.testing.processes import free_port
-from support import pages
-from support.background import background_broker
-from support.rabbitmq import Node, Vhost
+from support.queues.background import background_broker
+from support.rabbit.rabbitmq import Node, Vhost
+from support.user import pages
 
 pytestmark = pytest.mark.extended
 

@@ -15,9 +15,9 @@ from ciphermq.client.identity import files
 from ciphermq.errors import CipherMQError, KeyMissing, SenderNotAllowed, SenderRevoked
 from ciphermq.proxy.model import SealingSettings
 from ciphermq.proxy.sealing.service import SealingService
-from support.background import background_broker
-from support.sealed_amqp import Company
-from support.sealed_session import Session, body_of, deliver, publish, reason, refusal
+from support.queues.background import background_broker
+from support.rabbit.sealed_amqp import Company
+from support.rabbit.sealed_session import Session, body_of, deliver, publish, reason, refusal
 
 
 @pytest.fixture

@@ -8,8 +8,8 @@ import pytest
 from ciphermq.amqp import format as amqp_format
 from ciphermq.amqp import property_list
 from ciphermq.proxy.sealing import frames, refused
-from support.sealed_amqp import Company
-from support.sealed_session import (
+from support.rabbit.sealed_amqp import Company
+from support.rabbit.sealed_session import (
     OWN_CHANNEL,
     Session,
     acknowledge,

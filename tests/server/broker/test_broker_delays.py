@@ -7,7 +7,7 @@ import pytest
 from ciphermq.errors import QueueFull
 from ciphermq.protocol.topology import Binding, ExchangeSpec, ExchangeType
 from ciphermq.server.broker.records import RecordKind
-from support.broker_rig import START, Connection, Rig, numbers
+from support.queues.broker_rig import START, Connection, Rig, numbers
 
 MINUTE = 60_000
 

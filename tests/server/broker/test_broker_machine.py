@@ -27,7 +27,7 @@ from ciphermq.server.broker.message_kinds import has_foreign_kind
 from ciphermq.server.broker.pages import PagingOptions
 from ciphermq.server.broker.queues import Unacked
 from ciphermq.server.broker.records import RecordKind, decode_copy
-from support.broker_rig import Connection, Rig, batch_id, number
+from support.queues.broker_rig import Connection, Rig, batch_id, number
 
 pytestmark = [pytest.mark.slow, pytest.mark.extended]
 

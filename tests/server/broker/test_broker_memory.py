@@ -7,7 +7,7 @@ import tracemalloc
 
 import pytest
 
-from support.broker_rig import START, Connection, Rig, header
+from support.queues.broker_rig import START, Connection, Rig, header
 
 pytestmark = pytest.mark.extended
 

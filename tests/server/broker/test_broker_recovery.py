@@ -7,7 +7,7 @@ from ciphermq.errors import BadRequest, JournalDamaged
 from ciphermq.protocol.topology import Binding, ExchangeSpec, ExchangeType, QueueSpec
 from ciphermq.server.broker import Broker
 from ciphermq.server.broker.records import RecordKind, encode
-from support.broker_rig import START, Connection, ListLog, Rig
+from support.queues.broker_rig import START, Connection, ListLog, Rig
 
 
 def test_topology_messages_and_dead_letters_survive_a_restart() -> None:

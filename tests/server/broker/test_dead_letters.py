@@ -7,7 +7,7 @@ from ciphermq.protocol.topology import Binding, ExchangeSpec
 from ciphermq.server.broker import dead_letters
 from ciphermq.server.broker.dead_letters import MAX_DEAD_DETAIL, MAX_DEAD_REASON, dead_letter_bit
 from ciphermq.server.broker.records import RecordKind
-from support.broker_rig import Connection, Rig, batch_id, numbers
+from support.queues.broker_rig import Connection, Rig, batch_id, numbers
 
 
 def reject(rig: Rig, queue: str = "q", *, reason: str = "bad-signature", detail: str = "") -> None:

@@ -4,7 +4,7 @@ import pytest
 
 from ciphermq._common import limits
 from ciphermq.errors import AccessRefused, BadRequest, NotFound
-from support.broker_rig import Connection, Rig, number, numbers
+from support.queues.broker_rig import Connection, Rig, number, numbers
 
 # --- order and turns ----------------------------------------------------------------------------
 

@@ -6,7 +6,7 @@ import pytest
 
 from ciphermq.errors import Unavailable
 from ciphermq.server.broker.retries import CRASHES_BEFORE_PAUSE
-from support.broker_rig import Connection, Rig, numbers
+from support.queues.broker_rig import Connection, Rig, numbers
 
 
 @pytest.fixture

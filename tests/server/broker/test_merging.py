@@ -10,7 +10,7 @@ import pytest
 from ciphermq.protocol import bitmap
 from ciphermq.server.broker.pages import PagingOptions
 from ciphermq.server.engine.delivery_queue import delivery_of
-from support.broker_rig import Connection, Rig
+from support.queues.broker_rig import Connection, Rig
 
 COUNT = 50
 

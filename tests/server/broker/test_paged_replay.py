@@ -7,7 +7,7 @@ import pytest
 from ciphermq.protocol.topology import Binding, ExchangeSpec, ExchangeType
 from ciphermq.server.broker.pages import Pager, PagingOptions
 from ciphermq.server.broker.queues import Queue, QueueEntry
-from support.broker_rig import Connection, PageMemory, Rig, batch_id
+from support.queues.broker_rig import Connection, PageMemory, Rig, batch_id
 
 QUEUES = [f"q{number}" for number in range(40)]
 

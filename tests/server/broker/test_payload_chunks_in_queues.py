@@ -13,7 +13,7 @@ from ciphermq.server.broker import BrokerLimits, broker
 from ciphermq.server.broker.broker import Accepted
 from ciphermq.server.broker.pages import PagingOptions
 from ciphermq.server.broker.payloads import UnfinishedPayload
-from support.broker_rig import Connection, Rig, header
+from support.queues.broker_rig import Connection, Rig, header
 
 PAYLOAD = 0xFFF_FFFFF_FFFFF_FF
 """Its numbers run over the end of the bits that they have."""

@@ -10,7 +10,7 @@ import pytest
 from ciphermq.protocol import bitmap
 from ciphermq.server.broker.queues import Unacked
 from ciphermq.server.broker.records import RecordKind
-from support.broker_rig import Connection, Rig, number, numbers
+from support.queues.broker_rig import Connection, Rig, number, numbers
 
 
 class Lost(NamedTuple):

@@ -7,7 +7,7 @@ from ciphermq.protocol.topology import Binding, ExchangeSpec, ExchangeType
 from ciphermq.server.broker import BrokerLimits
 from ciphermq.server.broker.broker import Accepted
 from ciphermq.server.broker.records import RecordKind
-from support.broker_rig import Connection, Rig, numbers
+from support.queues.broker_rig import Connection, Rig, numbers
 
 
 def accepted(outcome: object) -> Accepted:

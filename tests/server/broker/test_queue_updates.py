@@ -7,7 +7,7 @@ import pytest
 from ciphermq.errors import BadRequest, PreconditionFailed, QueueFull
 from ciphermq.server.broker.pages import PagingOptions
 from ciphermq.server.broker.records import RecordKind
-from support.broker_rig import Rig
+from support.queues.broker_rig import Rig
 
 PAGED = PagingOptions(resident=2, page=2)
 

@@ -8,7 +8,7 @@ import pytest
 
 from ciphermq.protocol import bitmap
 from ciphermq.server.broker import ages, queues
-from support.broker_rig import Connection, Rig, numbers
+from support.queues.broker_rig import Connection, Rig, numbers
 
 
 def with_due_retry(**spec: object) -> Rig:

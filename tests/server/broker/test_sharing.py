@@ -7,7 +7,7 @@ from collections import Counter
 import pytest
 
 from ciphermq.server.broker.queues import Unacked
-from support.broker_rig import Connection, Rig
+from support.queues.broker_rig import Connection, Rig
 
 
 def of(held: Unacked) -> int:

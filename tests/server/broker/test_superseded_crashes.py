@@ -6,7 +6,7 @@ from collections import deque
 
 import pytest
 
-from support.broker_rig import Rig, number
+from support.queues.broker_rig import Rig, number
 
 POISON = 2
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from ciphermq.server.broker.times import Times
-from support.broker_rig import Rig
+from support.queues.broker_rig import Rig
 
 HOUR = 3_600_000
 

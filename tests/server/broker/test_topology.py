@@ -6,7 +6,7 @@ from ciphermq._common import limits
 from ciphermq.errors import BadRequest, NotFound, PreconditionFailed, ResourceLimit, Unroutable
 from ciphermq.protocol.topology import Binding, ExchangeSpec, ExchangeType, QueueSpec
 from ciphermq.server.broker import BrokerLimits
-from support.broker_rig import Connection, Rig
+from support.queues.broker_rig import Connection, Rig
 
 
 def test_an_identical_declaration_succeeds_and_keeps_the_owner() -> None:

@@ -11,7 +11,7 @@ from ciphermq.errors import CatalogError
 from ciphermq.server.catalog import (
     AtRestKey,
 )
-from support.catalog_kit import (
+from support.sql.catalog_kit import (
     AES_KEY,
 )
 

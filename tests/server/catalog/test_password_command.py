@@ -8,7 +8,7 @@ import asyncpg
 import pytest
 
 from ciphermq.server.catalog import postgres_pool
-from support.catalog_kit import (
+from support.sql.catalog_kit import (
     availability,
     database,
     postgres_catalog,
@@ -16,7 +16,7 @@ from support.catalog_kit import (
     server,
     short_intervals,
 )
-from support.postgres import Postgres
+from support.sql.postgres import Postgres
 
 pytestmark = pytest.mark.extended
 

@@ -7,15 +7,15 @@ from collections.abc import Iterator
 
 import pytest
 
-from support.catalog_conformance import CatalogConformance
-from support.catalog_kit import (
+from server.helpers.catalog_conformance import CatalogConformance
+from support.sql.catalog_kit import (
     Opener,
     database,
     postgres_opener,
     server,
     short_intervals,
 )
-from support.postgres import (
+from support.sql.postgres import (
     Postgres,
     pgbouncer,
     shared_postgres,

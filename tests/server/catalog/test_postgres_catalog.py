@@ -20,8 +20,9 @@ from ciphermq.server.catalog import (
 from ciphermq.server.catalog import postgres_schema as schema
 from ciphermq.server.settings import DatabaseSection
 from ciphermq.testing.processes import free_port
-from support.catalog_conformance import CatalogConformance
-from support.catalog_kit import (
+from server.helpers.catalog_conformance import CatalogConformance
+from support.security.certificates import Certificates
+from support.sql.catalog_kit import (
     Opener,
     database,
     open_catalog,
@@ -31,8 +32,7 @@ from support.catalog_kit import (
     short_intervals,
     start_error,
 )
-from support.certificates import Certificates
-from support.postgres import (
+from support.sql.postgres import (
     PASSWORD,
     USER,
     Postgres,

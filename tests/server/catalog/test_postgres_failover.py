@@ -18,14 +18,14 @@ from ciphermq.server.catalog import (
 )
 from ciphermq.server.catalog.postgres_primary import require_writable
 from ciphermq.testing.processes import free_port
-from support.catalog_kit import (
+from support.sql.catalog_kit import (
     availability,
     database,
     postgres_catalog,
     private_server,
     short_intervals,
 )
-from support.postgres import (
+from support.sql.postgres import (
     DatabaseLink,
     Postgres,
     Standby,

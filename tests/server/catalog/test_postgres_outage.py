@@ -12,7 +12,8 @@ from ciphermq.server.catalog import (
     postgres_pool,
 )
 from ciphermq.server.catalog.pending import PendingRows
-from support.catalog_kit import (
+from support.machine.cutting import cutting
+from support.sql.catalog_kit import (
     NOW_MS,
     TIMEOUT,
     Opener,
@@ -26,8 +27,7 @@ from support.catalog_kit import (
     short_intervals,
     through_restarts,
 )
-from support.cutting import cutting
-from support.postgres import (
+from support.sql.postgres import (
     PASSWORD,
     Postgres,
 )

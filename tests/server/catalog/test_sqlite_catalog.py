@@ -20,8 +20,9 @@ from ciphermq.server.catalog import (
     SqliteCatalog,
 )
 from ciphermq.server.catalog.copying import check_catalog, copy_catalog
-from support.catalog_conformance import CatalogConformance
-from support.catalog_kit import (
+from server.helpers.catalog_conformance import CatalogConformance
+from support.machine.small_disk import small_disk
+from support.sql.catalog_kit import (
     NOW_MS,
     TIMEOUT,
     Opener,
@@ -29,7 +30,6 @@ from support.catalog_kit import (
     short_intervals,
     sqlite_opener,
 )
-from support.small_disk import small_disk
 
 __all__ = ["short_intervals"]
 

@@ -12,8 +12,8 @@ from ciphermq._common.clock import RetentionClock, now_ms
 from ciphermq.protocol.topology import QueueSpec
 from ciphermq.server.engine.clock import BrokerClock
 from ciphermq.server.engine.embedded import EmbeddedEngine
-from support.clock_jumps import HOUR, MINUTE, YEAR, Jumps, Start, starter, timers_have_run
-from support.engine_kit import SMALL, Payload, SetClocks, batch, consume, fetch, publish
+from support.queues.clock_jumps import HOUR, MINUTE, YEAR, Jumps, Start, starter, timers_have_run
+from support.queues.engine_kit import SMALL, Payload, SetClocks, batch, consume, fetch, publish
 from support.waiting import until_async
 
 

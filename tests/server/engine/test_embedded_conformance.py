@@ -7,7 +7,7 @@ import pytest
 from ciphermq._common import limits
 from ciphermq.server.engine.embedded import EmbeddedEngine, EmbeddedOptions
 from ciphermq.server.engine.embedded.journal_store import StoreOptions
-from support.engine_conformance import EngineConformance, Make
+from support.queues.engine_conformance import EngineConformance, Make
 
 
 class TestEmbedded(EngineConformance):

@@ -16,9 +16,9 @@ from ciphermq.server.broker.pages import PagingOptions
 from ciphermq.server.engine.embedded import EmbeddedEngine, EmbeddedOptions
 from ciphermq.server.engine.embedded.journal_store import StoreOptions
 from ciphermq.server.engine.interface import PublishRequest
-from support.engine_kit import batch
-from support.journal_faults import SimDisk
-from support.soak import sized
+from support.queues.engine_kit import batch
+from support.queues.journal_faults import SimDisk
+from support.suite.soak import sized
 
 pytestmark = pytest.mark.extended
 

@@ -26,8 +26,16 @@ from ciphermq.server.broker import BrokerLimits
 from ciphermq.server.engine.delivery_queue import READ_AHEAD
 from ciphermq.server.engine.embedded import EmbeddedEngine, EmbeddedOptions, disk_space_log
 from ciphermq.server.engine.embedded.journal_store import StoreOptions
-from support.engine_disk import MoodyFiles, flip
-from support.engine_kit import Consumer, batch, consume, fetch, fetch_soon, publish, v1_message
+from server.helpers.engine_disk import MoodyFiles, flip
+from support.queues.engine_kit import (
+    Consumer,
+    batch,
+    consume,
+    fetch,
+    fetch_soon,
+    publish,
+    v1_message,
+)
 from support.waiting import until_async
 
 Open = Callable[..., Awaitable[EmbeddedEngine]]

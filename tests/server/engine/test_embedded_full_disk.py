@@ -16,8 +16,8 @@ from ciphermq.protocol.topology import QueueSpec
 from ciphermq.server.broker.pages import PagingOptions
 from ciphermq.server.engine.embedded import EmbeddedEngine, EmbeddedOptions, journal_store
 from ciphermq.server.engine.embedded.journal_store import StoreOptions
-from support.engine_kit import batch
-from support.journal_faults import SimDisk
+from support.queues.engine_kit import batch
+from support.queues.journal_faults import SimDisk
 from support.waiting import until_async
 
 pytestmark = pytest.mark.extended

@@ -10,7 +10,7 @@ from ciphermq.errors import Unavailable
 from ciphermq.protocol.topology import QueueSpec
 from ciphermq.server.broker.page_format import PageRef
 from ciphermq.server.engine.embedded import EmbeddedEngine, EmbeddedOptions, StoreOptions
-from support.engine_kit import batch, publish
+from support.queues.engine_kit import batch, publish
 from support.waiting import until_async
 
 pytestmark = pytest.mark.extended

@@ -8,9 +8,9 @@ import pytest
 
 from ciphermq.server.engine.embedded import EmbeddedEngine
 from ciphermq.server.engine.interface import OldestSealed
-from support.engine_conformance import Make
-from support.engine_kit import SMALL, publish
-from support.operator_conformance import OperatorConformance, sealed_at
+from support.queues.engine_conformance import Make
+from support.queues.engine_kit import SMALL, publish
+from support.queues.operator_conformance import OperatorConformance, sealed_at
 
 
 class TestEmbeddedOperator(OperatorConformance):

@@ -21,9 +21,9 @@ from ciphermq.server.broker.pages import PagingOptions
 from ciphermq.server.engine.embedded import EmbeddedEngine, EmbeddedOptions, StoreOptions
 from ciphermq.server.engine.embedded.checkpoints import Checkpoint
 from ciphermq.server.engine.interface import PublishRequest
-from support.engine_disk import MoodyFiles
-from support.engine_kit import WAIT, batch, fetch, publish
-from support.parts import TESTS
+from server.helpers.engine_disk import MoodyFiles
+from support.queues.engine_kit import WAIT, batch, fetch, publish
+from support.suite.parts import TESTS
 from support.waiting import until_async
 
 pytestmark = pytest.mark.extended
@@ -159,7 +159,7 @@ CHILD = """
 import asyncio, sys
 from pathlib import Path
 sys.path.insert(0, sys.argv[2])
-from support.engine_kit import batch
+from support.queues.engine_kit import batch
 from ciphermq.protocol.topology import QueueSpec
 from ciphermq.server.broker.pages import PagingOptions
 from ciphermq.server.engine.embedded import EmbeddedEngine, EmbeddedOptions, StoreOptions

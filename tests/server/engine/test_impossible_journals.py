@@ -14,8 +14,8 @@ from ciphermq.errors import JournalDamaged
 from ciphermq.protocol.topology import Binding, ExchangeSpec, QueueSpec
 from ciphermq.server.broker.records import BatchRecord, RecordKind, UpdateRecord, encode
 from ciphermq.server.engine.embedded import EmbeddedEngine, EmbeddedOptions, StoreOptions
-from support.broker_rig import Rig, batch_id
-from support.engine_kit import batch, publish
+from support.queues.broker_rig import Rig, batch_id
+from support.queues.engine_kit import batch, publish
 
 
 def restart_without(rig: Rig, kind: RecordKind) -> None:

@@ -16,7 +16,7 @@ from ciphermq.server.journal import OsFiles, backup
 from ciphermq.server.journal.format import BLOCK_SIZE, new_header
 from ciphermq.server.journal.segments import segment_path
 from ciphermq.server.journal.tools import verify
-from support.journal_harness import Threaded, drop_as_a_broker
+from server.helpers.journal_harness import Threaded, drop_as_a_broker
 
 
 def test_a_copy_of_a_log_at_rest_is_the_log(tmp_path: Path) -> None:

@@ -19,8 +19,7 @@ from ciphermq.server.journal.repair import repair
 from ciphermq.server.journal.scan import walk
 from ciphermq.server.journal.segments import segment_path
 from ciphermq.server.journal.tools import verify
-from support.journal_faults import SimDisk, distinct
-from support.journal_harness import (
+from server.helpers.journal_harness import (
     DIRECTORY,
     Log,
     Owner,
@@ -30,6 +29,7 @@ from support.journal_harness import (
     open_log,
     segment_contents,
 )
+from support.queues.journal_faults import SimDisk, distinct
 
 BOUNDS = DIRECTORY / "bounds"
 Loss = Callable[[Log], Path]

@@ -16,9 +16,9 @@ import pytest
 from ciphermq._common.limits import KIB
 from ciphermq.errors import JournalFailed
 from ciphermq.server.journal.tools import verify
-from support.journal_faults import SimDisk, distinct
-from support.journal_harness import DIRECTORY, SNAPSHOT, Owner, Record, found_on
-from support.soak import sized
+from server.helpers.journal_harness import DIRECTORY, SNAPSHOT, Owner, Record, found_on
+from support.queues.journal_faults import SimDisk, distinct
+from support.suite.soak import sized
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(sized(120, soak=7200)), pytest.mark.extended]
 SEEDS = sized(12, soak=100)

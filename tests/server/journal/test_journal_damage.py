@@ -22,8 +22,8 @@ from ciphermq.server.journal.format import (
 from ciphermq.server.journal.scan import walk
 from ciphermq.server.journal.segments import list_segments, segment_path
 from ciphermq.server.journal.tools import verify
-from support.journal_faults import SimDisk
-from support.journal_harness import DIRECTORY, Log, Owner, found_on, open_log
+from server.helpers.journal_harness import DIRECTORY, Log, Owner, found_on, open_log
+from support.queues.journal_faults import SimDisk
 
 
 @pytest.mark.extended

@@ -18,8 +18,8 @@ from ciphermq.server.journal import Journal, OsFiles
 from ciphermq.server.journal.disk import IOV_MAX, write_all
 from ciphermq.server.journal.reserve import Reserve, free_space_for_start
 from ciphermq.server.journal.segments import list_segments
-from support.journal_faults import SimDisk
-from support.journal_harness import DIRECTORY, Owner, Threaded, found_on
+from server.helpers.journal_harness import DIRECTORY, Owner, Threaded, found_on
+from support.queues.journal_faults import SimDisk
 
 
 def fail_at(call: int, error: int) -> Callable[[str, int], OSError | None]:

@@ -19,8 +19,8 @@ from ciphermq.server.journal.format import (
     new_header,
 )
 from ciphermq.server.journal.segments import list_segments, segment_path
-from support.journal_faults import SimDisk
-from support.journal_harness import DIRECTORY, Owner, found_on
+from server.helpers.journal_harness import DIRECTORY, Owner, found_on
+from support.queues.journal_faults import SimDisk
 
 
 def forged_groups(header: SegmentHeader, sequence: int) -> bytes:

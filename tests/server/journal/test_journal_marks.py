@@ -10,8 +10,8 @@ from ciphermq.errors import UsageError
 from ciphermq.server.journal import Journal, Location
 from ciphermq.server.journal.marks import Mark, beginnings, misfit
 from ciphermq.server.journal.segments import list_segments, segment_path
-from support.journal_faults import SimDisk
-from support.journal_harness import DIRECTORY, SNAPSHOT, Owner
+from server.helpers.journal_harness import DIRECTORY, SNAPSHOT, Owner
+from support.queues.journal_faults import SimDisk
 
 
 class Marked:

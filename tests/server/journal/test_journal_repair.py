@@ -12,8 +12,7 @@ from ciphermq.server.journal.format import BLOCK_SIZE
 from ciphermq.server.journal.repair import repair
 from ciphermq.server.journal.segments import list_segments, segment_path
 from ciphermq.server.journal.tools import verify
-from support.journal_faults import SimDisk
-from support.journal_harness import (
+from server.helpers.journal_harness import (
     DIRECTORY,
     SNAPSHOT,
     Log,
@@ -23,6 +22,7 @@ from support.journal_harness import (
     open_log,
     segment_contents,
 )
+from support.queues.journal_faults import SimDisk
 
 
 def contents_below(disk: SimDisk, name: str) -> dict[str, bytes]:

@@ -11,7 +11,13 @@ from ciphermq.server.journal import OsFiles
 from ciphermq.server.journal.format import BLOCK_SIZE
 from ciphermq.server.journal.segments import segment_path
 from ciphermq.server.journal.tools import stats, verify
-from support.journal_harness import DIRECTORY, Log, Threaded, drop_as_a_broker, segment_contents
+from server.helpers.journal_harness import (
+    DIRECTORY,
+    Log,
+    Threaded,
+    drop_as_a_broker,
+    segment_contents,
+)
 
 
 def test_a_good_log_is_counted() -> None:

@@ -21,8 +21,8 @@ from ciphermq.server.journal.segments import (
     list_segments,
     segment_path,
 )
-from support.journal_faults import SimDisk
-from support.journal_harness import DIRECTORY, Owner, Threaded, segment_contents
+from server.helpers.journal_harness import DIRECTORY, Owner, Threaded, segment_contents
+from support.queues.journal_faults import SimDisk
 
 
 def filled(live: int, segments: int = 8, snapshot: int = 0) -> SegmentUsage:

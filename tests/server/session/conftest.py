@@ -2,6 +2,6 @@
 
 from __future__ import annotations
 
-from support.server_rig import deployment, pytest_asyncio_loop_factories, rig, start
+from support.queues.server_rig import deployment, pytest_asyncio_loop_factories, rig, start
 
 __all__ = ["deployment", "pytest_asyncio_loop_factories", "rig", "start"]

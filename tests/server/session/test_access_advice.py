@@ -15,7 +15,7 @@ from ciphermq.server.access.narrowing import narrowings
 from ciphermq.server.access.policy import BROKER, RIGHTS, Access, Resource, ResourceKind
 from ciphermq.server.settings import AccessRule, AccessSection
 from ciphermq.server.settings.access_rules import ACTIONS
-from support.server_rig import batch
+from support.queues.server_rig import batch
 
 
 def rule(actions="consume", objects="queue:jobs", **more):

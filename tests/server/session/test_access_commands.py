@@ -16,7 +16,7 @@ from ciphermq.protocol.cmq2.frames import FrameType
 from ciphermq.protocol.cmq2.rules import RULES
 from ciphermq.protocol.ids import new_batch_id
 from ciphermq.server.access.policy import Action
-from support.server_rig import Refuses, Rig, batch, now_ms
+from support.queues.server_rig import Refuses, Rig, batch, now_ms
 
 CONNECTION_ONLY = {
     FrameType.HELLO,

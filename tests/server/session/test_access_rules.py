@@ -25,9 +25,9 @@ from ciphermq.protocol.cmq2.frames import (
     Status,
 )
 from ciphermq.server.settings import AccessRule, load_server_settings
-from support.broker import running_broker
-from support.deployment import Deployment, make_deployment
-from support.server_rig import Client, Rig, batch
+from support.queues.broker import running_broker
+from support.queues.deployment import Deployment, make_deployment
+from support.queues.server_rig import Client, Rig, batch
 
 pytestmark = pytest.mark.extended
 

@@ -19,8 +19,8 @@ from ciphermq.protocol.cmq2.frames import KeyPut, Status
 from ciphermq.protocol.suites import Suite
 from ciphermq.server import client_certificates
 from ciphermq.server.settings.values import Address
-from support.deployment import Deployment, make_deployment, now_ms
-from support.server_rig import Rig, http_client
+from support.queues.deployment import Deployment, make_deployment, now_ms
+from support.queues.server_rig import Rig, http_client
 
 ANYWHERE = {"address": Address("127.0.0.1", 0)}
 

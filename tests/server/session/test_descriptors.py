@@ -14,7 +14,7 @@ import pytest
 
 import ciphermq.sync
 from ciphermq.testing.processes import CommandProcess, free_port
-from support.deployment import make_deployment
+from support.queues.deployment import make_deployment
 
 pytestmark = pytest.mark.extended
 

@@ -20,7 +20,7 @@ from ciphermq.protocol.cmq2.frames import (
     Redrive,
 )
 from ciphermq.server.settings import AccessRule, AccessSection
-from support.server_rig import Client, Rig, batch
+from support.queues.server_rig import Client, Rig, batch
 
 Start = Callable[..., Any]
 STRICT = {"foreign_dead_letters": "refuse"}

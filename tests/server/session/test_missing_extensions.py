@@ -13,8 +13,8 @@ from ciphermq._common import extensions
 from ciphermq.errors import BadRequest, NotInstalled
 from ciphermq.protocol.cmq2.frames import Hello, Ping, Trace
 from ciphermq.transport.dialler import dial
-from support.deployment import Deployment
-from support.server_rig import Rig
+from support.queues.deployment import Deployment
+from support.queues.server_rig import Rig
 
 
 @pytest.fixture

@@ -19,7 +19,7 @@ from ciphermq.protocol.topology import Binding, ExchangeSpec, ExchangeType, Queu
 from ciphermq.server.engine.interface import Disk
 from ciphermq.server.page import queue_history
 from ciphermq.server.settings.values import Address
-from support.server_rig import Rig, batch, http_client, now_ms
+from support.queues.server_rig import Rig, batch, http_client, now_ms
 
 pytestmark = pytest.mark.extended
 

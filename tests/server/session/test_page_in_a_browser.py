@@ -14,11 +14,11 @@ from ciphermq.protocol.topology import QueueSpec
 from ciphermq.server.engine.interface import PublishRequest
 from ciphermq.server.settings.values import Address
 from ciphermq.testing.processes import free_port
-from support.background import background_broker
-from support.broker import Broker
-from support.browser import ENTER, TAB, Browser, browser
-from support.deployment import Deployment, make_deployment
-from support.server_rig import batch
+from support.queues.background import background_broker
+from support.queues.broker import Broker
+from support.queues.deployment import Deployment, make_deployment
+from support.queues.server_rig import batch
+from support.user.browser import ENTER, TAB, Browser, browser
 
 pytestmark = [pytest.mark.slow, pytest.mark.extended]
 

@@ -13,7 +13,7 @@ from ciphermq.protocol.cmq2 import frames
 from ciphermq.protocol.envelope import read_header
 from ciphermq.server.settings import AccessSection
 from ciphermq.server.settings.values import Address
-from support.server_rig import Client, Rig, batch, http_client, now_ms
+from support.queues.server_rig import Client, Rig, batch, http_client, now_ms
 
 pytestmark = pytest.mark.extended
 

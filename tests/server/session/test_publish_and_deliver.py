@@ -26,7 +26,7 @@ from ciphermq.protocol.cmq2.frames import (
     Peek,
 )
 from ciphermq.protocol.topology import DeadInfo
-from support.server_rig import Client, Rig, batch
+from support.queues.server_rig import Client, Rig, batch
 
 pytestmark = pytest.mark.extended
 

@@ -17,9 +17,9 @@ from ciphermq.server.settings.values import Address
 from ciphermq.server.tls_state import TlsState, load
 from ciphermq.transport.tls import client_context
 from ciphermq.transport.tls_pump import TlsPump
-from support.certificates import Certificates
-from support.deployment import make_deployment
-from support.server_rig import Rig, http_client, now_ms
+from support.queues.deployment import make_deployment
+from support.queues.server_rig import Rig, http_client, now_ms
+from support.security.certificates import Certificates
 
 ANYWHERE = {"address": Address("127.0.0.1", 0)}
 

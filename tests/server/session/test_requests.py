@@ -33,7 +33,7 @@ from ciphermq.protocol.cmq2.frames import (
     Unbind,
 )
 from ciphermq.protocol.ids import new_batch_id
-from support.server_rig import Rig, batch, now_ms
+from support.queues.server_rig import Rig, batch, now_ms
 
 
 async def names(client, what: str, **members) -> list[str]:

@@ -15,7 +15,7 @@ from ciphermq.protocol.cmq2.frames import (
 from ciphermq.server.backpressure import Backpressure, ReadPause
 from ciphermq.server.session import Session
 from ciphermq.transport.options import LinkOptions
-from support.server_rig import Rig, batch
+from support.queues.server_rig import Rig, batch
 
 
 class SlowDisk:

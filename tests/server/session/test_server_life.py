@@ -35,9 +35,9 @@ from ciphermq.server.journal import Buffer, OsFiles
 from ciphermq.server.server import Server
 from ciphermq.transport.address import HostPort
 from ciphermq.transport.options import LinkOptions
-from support.broker import Broker
-from support.deployment import Deployment
-from support.server_rig import Rig, batch, now_ms
+from support.queues.broker import Broker
+from support.queues.deployment import Deployment
+from support.queues.server_rig import Rig, batch, now_ms
 
 
 async def test_a_port_in_use_stops_the_start(rig: Rig, tmp_path) -> None:

@@ -14,8 +14,8 @@ from ciphermq.protocol.cmq2.frames import Declare, Fetch, Hello, Reconnect, Stat
 from ciphermq.server.peer_location import is_on_another_machine
 from ciphermq.testing.processes import free_port
 from ciphermq.transport.dialler import dial
-from support.deployment import make_deployment
-from support.server_rig import Client, Rig, batch, now_ms
+from support.queues.deployment import make_deployment
+from support.queues.server_rig import Client, Rig, batch, now_ms
 
 LIBRARY = str(next(Path("/usr/lib").glob("*/faketime/libfaketimeMT.so.1"), ""))
 HOUR = 3600

@@ -10,7 +10,7 @@ import pytest
 from ciphermq.errors import AccessRefused, BadRequest
 from ciphermq.protocol.cmq2.frames import Declare, List, Update
 from ciphermq.server.settings import AccessRule
-from support.server_rig import Rig, batch
+from support.queues.server_rig import Rig, batch
 
 
 async def test_an_inbox_gets_a_limit_and_loses_it(rig: Rig) -> None:

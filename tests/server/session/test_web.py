@@ -17,8 +17,8 @@ from ciphermq.protocol.topology import QueueSpec
 from ciphermq.server import metrics
 from ciphermq.server.journal import Journal
 from ciphermq.server.settings.values import Address
-from support.broker import Broker
-from support.server_rig import Rig, batch, http_client
+from support.queues.broker import Broker
+from support.queues.server_rig import Rig, batch, http_client
 
 ANYWHERE = {"address": Address("127.0.0.1", 0)}
 

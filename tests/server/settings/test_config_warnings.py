@@ -18,7 +18,7 @@ from ciphermq.server.settings import (
 )
 from ciphermq.server.settings.connections import postgresql_warnings, rabbitmq_warnings
 from ciphermq.server.settings.ineffective import ineffective_settings
-from support.deployment import make_deployment
+from support.queues.deployment import make_deployment
 
 LOCAL = ["localhost", "LocalHost.", "127.0.0.1", "127.8.9.10", "::1", "::ffff:127.0.0.1"]
 REMOTE = [

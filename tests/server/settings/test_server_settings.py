@@ -11,7 +11,7 @@ from ciphermq._common.patterns import matches
 from ciphermq.errors import ConfigError
 from ciphermq.server.settings import Address, load_server_settings, render_config, render_settings
 from ciphermq.server.settings.server import sections
-from support.config_errors import assert_names
+from support.user.config_errors import assert_names
 
 
 @pytest.fixture

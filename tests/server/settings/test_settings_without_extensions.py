@@ -10,7 +10,7 @@ from ciphermq._common import extensions
 from ciphermq.cli.main import run
 from ciphermq.errors import NotInstalled
 from ciphermq.server.settings import load_server_settings
-from support.deployment import make_deployment
+from support.queues.deployment import make_deployment
 
 
 @pytest.fixture(autouse=True)

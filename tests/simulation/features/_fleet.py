@@ -17,7 +17,7 @@ from simulation.features import Feature
 from simulation.features._ca import CaOperator
 from simulation.plan import Plan
 from simulation.world import World
-from support.scheduled import schedule
+from support.security.scheduled import schedule
 
 SENDER, RECEIVER = NAMES = ("shop", "billing")
 GROUP: Final = f"{RECEIVER}/jobs"

@@ -21,7 +21,7 @@ from simulation.features._ca import CaOperator
 from simulation.ledger import Ledger
 from simulation.promises import breach_of, with_an_honest_broker
 from simulation.world import World
-from support.mounts import DATA, project, secret_of
+from support.machine.mounts import DATA, project, secret_of
 
 
 @dataclass

@@ -24,7 +24,7 @@ from simulation.features import Feature
 from simulation.ledger import Ledger
 from simulation.plan import Plan
 from simulation.promises import breach_of, with_an_honest_broker
-from support.scheduled import schedule, stolen_keys
+from support.security.scheduled import schedule, stolen_keys
 
 _SCHEDULE: Final = RotationSettings()
 _SENDER, _RECEIVER = "till", "archive"

@@ -41,7 +41,7 @@ from simulation.promises import breach_of, with_an_honest_broker
 from simulation.receivers import InboxReceiver
 from simulation.senders import SendingApplication
 from simulation.world import World
-from support.scheduled import schedule, stolen_keys
+from support.security.scheduled import schedule, stolen_keys
 
 SCHEDULE: Final = RotationSettings()
 GROUP_DAYS: Final = 2 * SCHEDULE.retention_days + SCHEDULE.offline_days

@@ -11,7 +11,7 @@ from typing import Any, Final
 from simulation.runtime.process import Process
 from simulation.runtime.scheduler import Scheduler
 from simulation.runtime.threads import in_simulated_thread, sleep
-from support.journal_faults import SimDisk
+from support.queues.journal_faults import SimDisk
 
 _SLOW: Final = frozenset({"pwritev", "sync", "sync_directory", "rename", "unlink", "truncate"})
 _UNLIMITED: Final = 1 << 40

@@ -10,10 +10,10 @@ from typing import Any
 import pytest
 
 from ciphermq.client import Client, connect
-from support.adversary_kit import Join
-from support.broker import Broker, running_broker
-from support.deployment import Deployment, make_deployment
-from support.softhsm import PIN, SoftHsm, make_softhsm
+from support.queues.broker import Broker, running_broker
+from support.queues.deployment import Deployment, make_deployment
+from support.security.adversary_kit import Join
+from support.security.softhsm import PIN, SoftHsm, make_softhsm
 
 
 @pytest.fixture(scope="session")

@@ -12,7 +12,8 @@ from ciphermq.client import Client
 from ciphermq.errors import AccessRefused, BadRequest
 from ciphermq.protocol.cmq2 import frames
 from ciphermq.server.storage.names import begin_recovery, write_names
-from support.adversary_kit import (
+from support.queues.broker import Broker
+from support.security.adversary_kit import (
     FROM_ALICE,
     SECRET,
     Impostor,
@@ -23,7 +24,6 @@ from support.adversary_kit import (
     raw,
     received,
 )
-from support.broker import Broker
 
 pytestmark = pytest.mark.extended
 

@@ -11,7 +11,9 @@ from ciphermq.crypto.sealing import derivation
 from ciphermq.crypto.sealing.seal import assemble
 from ciphermq.errors import BadSignature, CommitmentMismatch, NotForThisReceiver, SenderMismatch
 from ciphermq.protocol import envelope
-from support.adversary_kit import (
+from support.queues.broker import Broker
+from support.queues.deployment import Deployment
+from support.security.adversary_kit import (
     FROM_ALICE,
     SECRET,
     Impostor,
@@ -25,8 +27,6 @@ from support.adversary_kit import (
     opens,
     session_key,
 )
-from support.broker import Broker
-from support.deployment import Deployment
 
 pytestmark = pytest.mark.extended
 

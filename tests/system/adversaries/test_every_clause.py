@@ -10,7 +10,7 @@ import ast
 import re
 from pathlib import Path
 
-from support.threat_model import THREAT_MODEL, clauses
+from support.user.threat_model import THREAT_MODEL, clauses
 
 ROOT = Path(__file__).parents[3]
 FOLDERS = [ROOT / "tests" / part / "adversaries" for part in ("system", "cluster")]

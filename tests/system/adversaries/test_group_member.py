@@ -10,7 +10,8 @@ from ciphermq.crypto.sealing import groups
 from ciphermq.crypto.sealing.seal import ReceiverKey
 from ciphermq.errors import AccessRefused, BadSignature, KeyRecordForged, SenderMismatch
 from ciphermq.protocol.cmq2 import frames
-from support.adversary_kit import (
+from support.queues.broker import Broker
+from support.security.adversary_kit import (
     SECRET,
     Impostor,
     batch,
@@ -24,7 +25,6 @@ from support.adversary_kit import (
     refusal_of,
     signed_anew,
 )
-from support.broker import Broker
 
 pytestmark = pytest.mark.extended
 

@@ -16,7 +16,9 @@ from ciphermq.errors import (
 )
 from ciphermq.protocol import grouprecord
 from ciphermq.protocol.grouprecord import GroupMember
-from support.adversary_kit import (
+from support.queues.broker import Broker
+from support.queues.retries import without_retries
+from support.security.adversary_kit import (
     FROM_ALICE,
     SECRET,
     Impostor,
@@ -30,9 +32,7 @@ from support.adversary_kit import (
     signed_anew,
     signer_of,
 )
-from support.broker import Broker
-from support.groups import altered
-from support.retries import without_retries
+from support.security.groups import altered
 
 pytestmark = pytest.mark.extended
 

@@ -9,7 +9,9 @@ from ciphermq.crypto.sealing.seal import ReceiverKey
 from ciphermq.errors import AccessRefused, KeyRecordForged, UnknownReceiver, Unroutable
 from ciphermq.protocol.cmq2 import frames
 from ciphermq.server.settings.access_rules import AccessRule
-from support.adversary_kit import (
+from support.queues.broker import Broker, running_broker
+from support.queues.deployment import Deployment
+from support.security.adversary_kit import (
     FROM_ALICE,
     SECRET,
     Impostor,
@@ -19,8 +21,6 @@ from support.adversary_kit import (
     refusal_of,
     signed_anew,
 )
-from support.broker import Broker, running_broker
-from support.deployment import Deployment
 
 pytestmark = pytest.mark.extended
 

@@ -16,7 +16,9 @@ from ciphermq.crypto.pki.authority import REVOCATION_LIST
 from ciphermq.errors import KeyRecordRevoked, TokenAway
 from ciphermq.protocol import envelope, keyrecord
 from ciphermq.protocol.cmq2 import frames
-from support.adversary_kit import (
+from support.queues.broker import Broker
+from support.queues.deployment import Deployment
+from support.security.adversary_kit import (
     Join,
     add_with_token,
     batch,
@@ -27,9 +29,7 @@ from support.adversary_kit import (
     opens,
     refusal_of,
 )
-from support.broker import Broker
-from support.deployment import Deployment
-from support.softhsm import PIN, SoftHsm
+from support.security.softhsm import PIN, SoftHsm
 
 pytestmark = pytest.mark.extended
 

@@ -21,7 +21,9 @@ from ciphermq.errors import (
 )
 from ciphermq.protocol import envelope, ids
 from ciphermq.protocol.suites import Suite
-from support.adversary_kit import (
+from support.queues.broker import Broker
+from support.queues.deployment import Deployment
+from support.security.adversary_kit import (
     FROM_ALICE,
     SECRET,
     Impostor,
@@ -42,10 +44,8 @@ from support.adversary_kit import (
     shows,
     signer_of,
 )
-from support.broker import Broker
-from support.deployment import Deployment
-from support.sealing import MemoryAuthority
-from support.trails import rewrite
+from support.security.sealing import MemoryAuthority
+from support.security.trails import rewrite
 
 
 @pytest.fixture

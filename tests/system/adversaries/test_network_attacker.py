@@ -14,10 +14,10 @@ from ciphermq.client import Client
 from ciphermq.client.identity import files
 from ciphermq.errors import CipherMQError, TlsFailed, TransportError
 from ciphermq.transport import tls
-from support.adversary_kit import FROM_ALICE, SECRET, Join, flipped, raw, received, shows
-from support.broker import Broker
-from support.deployment import Deployment, make_deployment
-from support.recorder import Recorder
+from support.queues.broker import Broker
+from support.queues.deployment import Deployment, make_deployment
+from support.security.adversary_kit import FROM_ALICE, SECRET, Join, flipped, raw, received, shows
+from system.helpers.recorder import Recorder
 
 pytestmark = pytest.mark.extended
 

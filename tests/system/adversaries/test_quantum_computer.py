@@ -7,9 +7,9 @@ import pytest
 from ciphermq.client import Client
 from ciphermq.crypto.keystore.files import FileOpener
 from ciphermq.protocol.suites import Suite
-from support.adversary_kit import Join, group_keys, intercept, keys_in, opens
-from support.broker import Broker
-from support.deployment import Deployment
+from support.queues.broker import Broker
+from support.queues.deployment import Deployment
+from support.security.adversary_kit import Join, group_keys, intercept, keys_in, opens
 
 pytestmark = pytest.mark.extended
 

@@ -10,7 +10,8 @@ from ciphermq.client import Client
 from ciphermq.errors import AccessRefused
 from ciphermq.protocol import ids
 from ciphermq.protocol.message import REPLY_HEADER, REQUEST_HEADER
-from support.adversary_kit import (
+from support.queues.broker import Broker
+from support.security.adversary_kit import (
     FROM_ALICE,
     SECRET,
     group_keys,
@@ -19,7 +20,6 @@ from support.adversary_kit import (
     opens,
     received,
 )
-from support.broker import Broker
 
 pytestmark = pytest.mark.extended
 

@@ -12,10 +12,16 @@ from ciphermq.client.renewal_agent import run_once
 from ciphermq.crypto.pki import keyfile, renewal_request, renewing
 from ciphermq.crypto.pki.authority import Authority
 from ciphermq.protocol.cmq2.frames import RenewalAnswer, RenewalPage
-from support.adversary_kit import signer_of
-from support.broker import running_broker
-from support.deployment import now_ms
-from support.self_renewal import ago, certificate_of, enrolled_deployment, request_of, taking_crls
+from support.queues.broker import running_broker
+from support.queues.deployment import now_ms
+from support.security.adversary_kit import signer_of
+from support.security.self_renewal import (
+    ago,
+    certificate_of,
+    enrolled_deployment,
+    request_of,
+    taking_crls,
+)
 
 pytestmark = pytest.mark.extended
 

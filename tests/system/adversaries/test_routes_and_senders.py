@@ -12,8 +12,8 @@ from ciphermq import Outbox, Receipts, verify_receipt
 from ciphermq.client import Client, Inbox
 from ciphermq.server.consuming import ConsumerHandler
 from ciphermq.server.engine.embedded.engine import EmbeddedEngine
-from support.broker import Broker
-from support.deployment import Deployment
+from support.queues.broker import Broker
+from support.queues.deployment import Deployment
 from support.waiting import until_async
 
 pytestmark = pytest.mark.extended

@@ -11,7 +11,9 @@ from ciphermq._common.clock import now_ms
 from ciphermq.client import Client, connect
 from ciphermq.client.identity.identity import Identity
 from ciphermq.errors import AccessRefused, BadSignature, PassphraseError, SenderMismatch
-from support.adversary_kit import (
+from support.queues.broker import Broker
+from support.queues.deployment import Deployment
+from support.security.adversary_kit import (
     SECRET,
     Impostor,
     batch,
@@ -26,8 +28,6 @@ from support.adversary_kit import (
     publish,
     received,
 )
-from support.broker import Broker
-from support.deployment import Deployment
 
 pytestmark = pytest.mark.extended
 

@@ -13,11 +13,11 @@ from ciphermq.crypto.keystore.interface import Opener
 from ciphermq.crypto.keystore.keyring import Keyring
 from ciphermq.crypto.sealing.groups import open_keys
 from ciphermq.protocol.grouprecord import GroupRecord
-from support.adversary_kit import intercept, keys_in, opens
-from support.broker import Broker
-from support.deployment import Deployment
-from support.passing_days import Calendar, calendar
-from support.scheduled import schedule, stolen_keys
+from support.machine.passing_days import Calendar, calendar
+from support.queues.broker import Broker
+from support.queues.deployment import Deployment
+from support.security.adversary_kit import intercept, keys_in, opens
+from support.security.scheduled import schedule, stolen_keys
 
 pytestmark = pytest.mark.extended
 

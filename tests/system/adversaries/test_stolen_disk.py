@@ -12,9 +12,17 @@ import pytest
 from ciphermq.client import Client
 from ciphermq.errors import CatalogError
 from ciphermq.server.catalog import AtRestKey
-from support.adversary_kit import FROM_ALICE, SECRET, contents, keys_in, opens, received, shows
-from support.broker import Broker
-from support.deployment import Deployment
+from support.queues.broker import Broker
+from support.queues.deployment import Deployment
+from support.security.adversary_kit import (
+    FROM_ALICE,
+    SECRET,
+    contents,
+    keys_in,
+    opens,
+    received,
+    shows,
+)
 
 pytestmark = pytest.mark.extended
 

@@ -13,7 +13,9 @@ from ciphermq.client.identity import files
 from ciphermq.crypto.keystore.interface import Signer
 from ciphermq.errors import BadRequest, BadSignature, KeyRecordForged, SenderMayNotSign
 from ciphermq.protocol.cmq2 import frames
-from support.adversary_kit import (
+from support.queues.broker import Broker
+from support.queues.deployment import Deployment
+from support.security.adversary_kit import (
     SECRET,
     Impostor,
     Join,
@@ -31,9 +33,7 @@ from support.adversary_kit import (
     refusal_of,
     signer_of,
 )
-from support.broker import Broker
-from support.deployment import Deployment
-from support.softhsm import PIN, SoftHsm
+from support.security.softhsm import PIN, SoftHsm
 
 pytestmark = pytest.mark.extended
 

@@ -14,8 +14,8 @@ from ciphermq import sync
 from ciphermq._common.limits import MIB
 from ciphermq.errors import NoSpace
 from ciphermq.testing.processes import CommandProcess, Place, free_port
-from support.deployment import make_deployment
-from support.small_disk import small_disk
+from support.machine.small_disk import small_disk
+from support.queues.deployment import make_deployment
 
 pytestmark = pytest.mark.extended
 

@@ -11,9 +11,9 @@ import pytest
 
 from ciphermq import PostgresInbox, sync
 from ciphermq.testing.processes import CommandProcess, TemporaryDeployment, free_port
-from support import keyed_worker
-from support.databases import Database
-from support.soak import sized
+from support.sql.databases import Database
+from support.suite.soak import sized
+from system.helpers import keyed_worker
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(580)]
 

@@ -13,7 +13,7 @@ import ciphermq
 from ciphermq.server.catalog import AtRestKey, SqliteCatalog
 from ciphermq.server.settings import load_server_settings
 from ciphermq.testing.processes import TemporaryDeployment, free_port
-from support.recorder import Recorder
+from system.helpers.recorder import Recorder
 
 pytestmark = pytest.mark.extended
 

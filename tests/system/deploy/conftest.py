@@ -1,5 +1,5 @@
 """The RabbitMQ nodes that a proxy has behind it."""
 
-from support.rabbitmq import rabbitmq, rabbitmq_shared
+from support.rabbit.rabbitmq import rabbitmq, rabbitmq_shared
 
 __all__ = ["rabbitmq", "rabbitmq_shared"]

@@ -19,14 +19,14 @@ from ciphermq.errors import NoSpace, WaitTimeout
 from ciphermq.server.settings import load_server_settings
 from ciphermq.server.settings.values import Address
 from ciphermq.testing.processes import free_port
-from support.background import background_broker
-from support.broker import Broker
-from support.browser import Browser, browser
-from support.deployment import Deployment, make_deployment, now_ms
-from support.pages import DOCS, section
-from support.prometheus import prometheus
-from support.rabbitmq import RabbitMQ
-from support.small_disk import small_disk
+from support.machine.small_disk import small_disk
+from support.queues.background import background_broker
+from support.queues.broker import Broker
+from support.queues.deployment import Deployment, make_deployment, now_ms
+from support.rabbit.rabbitmq import RabbitMQ
+from support.user.browser import Browser, browser
+from support.user.pages import DOCS, section
+from support.user.prometheus import prometheus
 
 pytestmark = pytest.mark.extended
 
@@ -98,7 +98,7 @@ def look(window: Browser, url: str, *texts: str, picture: str = "") -> None:
 def test_page_metrics_and_alerts_say_each_fault(tmp_path: Path, rabbitmq_shared: RabbitMQ) -> None:
     import aiormq
 
-    from support.proxy import Proxy
+    from support.rabbit.proxy import Proxy
 
     deployment = ends_soon(tmp_path / "deployment")
     page, metrics = free_port(), free_port()

@@ -20,11 +20,11 @@ import ciphermq
 from ciphermq.cli.main import run
 from ciphermq.server.settings import load_server_settings
 from ciphermq.testing.processes import CommandProcess, free_port
-from support import pages
-from support.deployment import Deployment, make_deployment
-from support.mounts import project, secret_of
-from support.rabbitmq import blue
-from support.tools import tool
+from support.machine.mounts import project, secret_of
+from support.queues.deployment import Deployment, make_deployment
+from support.rabbit.rabbitmq import blue
+from support.user import pages
+from system.helpers.tools import tool
 
 pytestmark = pytest.mark.extended
 

@@ -17,9 +17,9 @@ from ciphermq.server import metrics as broker
 from ciphermq.server.settings.values import Address
 from ciphermq.service import metrics as service
 from ciphermq.testing.processes import free_port
-from support.background import background_broker
-from support.deployment import make_deployment
-from support.prometheus import program, prometheus
+from support.queues.background import background_broker
+from support.queues.deployment import make_deployment
+from support.user.prometheus import program, prometheus
 
 pytestmark = pytest.mark.extended
 

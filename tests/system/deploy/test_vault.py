@@ -18,8 +18,8 @@ from ciphermq.cli.main import run
 from ciphermq.client.environment import load_identity
 from ciphermq.errors import KeyServiceFailed
 from ciphermq.testing.processes import CommandProcess, free_port
-from support import pages
-from support.tools import tool
+from support.user import pages
+from system.helpers.tools import tool
 
 pytestmark = pytest.mark.extended
 

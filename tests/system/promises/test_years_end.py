@@ -14,7 +14,7 @@ import pytest
 from ciphermq.cli.main import run
 from ciphermq.client.identity import files
 from ciphermq.testing.processes import CommandProcess, TemporaryDeployment, free_port
-from support.self_renewal import enrolled_deployment
+from support.security.self_renewal import enrolled_deployment
 
 pytestmark = pytest.mark.extended
 

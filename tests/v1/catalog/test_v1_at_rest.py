@@ -13,7 +13,7 @@ from ciphermq.server.catalog import AtRestKey
 from ciphermq.v1.catalog import v1_catalog
 from ciphermq.v1.catalog.at_rest import StoredKey, V1AtRestKey
 from ciphermq.v1.catalog.rows import timestamp
-from support.catalog_kit import sqlite_opener
+from support.sql.catalog_kit import sqlite_opener
 
 KEY = bytes(range(32))
 PUBLIC = bytes(range(100, 132))

@@ -14,7 +14,7 @@ from ciphermq.server.catalog import (
     AtRestKey,
 )
 from ciphermq.v1.catalog import V1Publication, v1_catalog
-from support.catalog_kit import (
+from support.sql.catalog_kit import (
     AES_KEY,
     NOW_MS,
     Opener,
@@ -23,7 +23,7 @@ from support.catalog_kit import (
     short_intervals,
     sqlite_opener,
 )
-from support.postgres import (
+from support.sql.postgres import (
     pgbouncer,
     shared_postgres,
 )

@@ -22,7 +22,8 @@ from ciphermq.server.catalog import (
 from ciphermq.v1.catalog import V1Publication, statements, v1_catalog
 from ciphermq.v1.catalog.rows import PendingV1Rows
 from ciphermq.v1.catalog.spool import SpoolFile
-from support.catalog_kit import (
+from support.machine.cutting import cutting
+from support.sql.catalog_kit import (
     AES_KEY,
     NOW_MS,
     Opener,
@@ -36,8 +37,7 @@ from support.catalog_kit import (
     short_intervals,
     through_restarts,
 )
-from support.cutting import cutting
-from support.postgres import (
+from support.sql.postgres import (
     Postgres,
     database_link,
 )

@@ -17,7 +17,7 @@ from ciphermq.v1.limits import MAX_V1_MESSAGE
 from ciphermq.v1.protocol.codec import MAX_LINE, RULES, encode_command, encode_reply
 from ciphermq.v1.protocol.machine import V1ClientMachine, V1Machine, V1ServerMachine
 from ciphermq.v1.protocol.messages import InvalidCommand
-from support.lines import commands, replies
+from v1.helpers.lines import commands, replies
 
 pytestmark = pytest.mark.extended
 

@@ -43,7 +43,7 @@ from ciphermq.v1.protocol.messages import (
     V1PublishBatch,
     V1Resend,
 )
-from support.lines import commands, hostile_replies, replies
+from v1.helpers.lines import commands, hostile_replies, replies
 
 JSON = b'{"message_id": "a b", "x":  1}'
 KEY = "q4s2kb3o1mPqVn2xkH7S9H1V9m0d2m8e4JYw3xgk9Hc="

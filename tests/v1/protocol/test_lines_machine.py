@@ -27,7 +27,7 @@ from ciphermq.v1.protocol.messages import (
     V1Publish,
     V1PublishBatch,
 )
-from support.lines import commands, replies
+from v1.helpers.lines import commands, replies
 
 LONG_MESSAGE = b"publish x k " + b"x" * MAX_V1_MESSAGE
 MESSAGE = b'{"message_id":"a"}'

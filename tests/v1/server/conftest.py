@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 
 from ciphermq.transport.options import LinkOptions
-from support.server_rig import deployment, pytest_asyncio_loop_factories, rig, start
-from support.v1_rig import V1Rig
+from support.queues.server_rig import deployment, pytest_asyncio_loop_factories, rig, start
+from v1.helpers.v1_rig import V1Rig
 
 __all__ = ["deployment", "pytest_asyncio_loop_factories", "rig", "start"]
 

@@ -12,10 +12,10 @@ import pytest
 from ciphermq.protocol.cmq2.frames import Declare
 from ciphermq.server.settings import AccessRule
 from ciphermq.v1.protocol import messages
-from support.deployment import Deployment, make_deployment
-from support.server_rig import Refuses
-from support.v1_clients import TLS_1_2, TLS_1_3
-from support.v1_rig import V1Rig
+from support.queues.deployment import Deployment, make_deployment
+from support.queues.server_rig import Refuses
+from support.queues.v1_clients import TLS_1_2, TLS_1_3
+from v1.helpers.v1_rig import V1Rig
 
 LINES: dict[type, str] = {
     messages.V1DeclareQueue: "declare_queue new",

@@ -17,9 +17,9 @@ from ciphermq.server.settings.access_rules import AccessSection
 from ciphermq.transport.options import LinkOptions
 from ciphermq.v1.catalog import v1_catalog
 from ciphermq.v1.protocol.codec import MAX_LINE
-from support.server_rig import Rig, batch
-from support.v1_clients import TLS_1_2, TLS_1_3, encode
-from support.v1_rig import V1Rig, message
+from support.queues.server_rig import Rig, batch
+from support.queues.v1_clients import TLS_1_2, TLS_1_3, encode
+from v1.helpers.v1_rig import V1Rig, message
 
 PUBLIC = encode(bindings.crypto_scalarmult_base(bytes(range(32))))
 

@@ -8,7 +8,7 @@ from collections import Counter
 import pytest
 
 from ciphermq.v1.server import skipped
-from support.v1_rig import Peer, V1Rig
+from v1.helpers.v1_rig import Peer, V1Rig
 
 pytestmark = pytest.mark.extended
 

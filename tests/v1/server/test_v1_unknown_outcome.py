@@ -11,7 +11,7 @@ import pytest
 from ciphermq.errors import AccessRefused, JournalFailed, QueueFull, Unavailable
 from ciphermq.server.engine.interface import Published, PublishRequest
 from ciphermq.server.journal import OsFiles
-from support.v1_rig import Peer, V1Rig, message
+from v1.helpers.v1_rig import Peer, V1Rig, message
 
 ONE = f"publish x k {message('m1')}"
 BATCH = f"publish_batch x k [{message('m1')}, {message('m2')}]"

@@ -15,7 +15,9 @@ from importlib import import_module
 from importlib.util import find_spec
 
 WINDOW = int(os.environ["MOVE_WINDOW"])
-NO_FAILOVER = 600.0  # as `support.rabbitmq.disable_republishing`, whose module this one hides
+NO_FAILOVER = (
+    600.0  # as `support.rabbit.rabbitmq.disable_republishing`, whose module this one hides
+)
 
 CURRENT = {
     "cluster.move.to_cluster._WINDOW": WINDOW,

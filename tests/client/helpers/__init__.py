@@ -1,0 +1,1 @@
+"""Helpers that only the client's tests use."""

@@ -1,0 +1,1 @@
+"""Helpers that only the cluster's tests use."""

@@ -1,0 +1,1 @@
+"""Helpers that only the protocol's tests use."""

@@ -1,0 +1,1 @@
+"""Brokers, clients and services for tests, and the conformance suites of engines."""

@@ -1,0 +1,1 @@
+"""RabbitMQ nodes, AMQP peers and the proxy between them."""

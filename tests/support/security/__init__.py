@@ -1,0 +1,1 @@
+"""Certificates, keys and tokens for tests, and the tools of adversaries."""

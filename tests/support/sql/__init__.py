@@ -1,0 +1,1 @@
+"""PostgreSQL and SQLite for tests, with the catalogs, Inboxes and Outboxes in them."""

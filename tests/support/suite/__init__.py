@@ -1,0 +1,1 @@
+"""How the suite selects, orders and speeds up its tests."""

@@ -1,0 +1,1 @@
+"""What a user reads and uses: the manual's pages, terminals, a browser and monitoring."""

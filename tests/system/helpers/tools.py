@@ -1,0 +1,24 @@
+"""Vault and Helm, which Debian lacks: `tests/services` gets them from conda-forge if it can."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import sys
+from pathlib import Path
+
+import pytest
+
+from support.suite.extended import require_extended_run
+
+TOOLS = Path(sys.prefix, "tools", "bin")
+
+
+def tool(name: str) -> str:
+    """Return the program's path. If it is missing, skip the test, except in `make test-deploy`."""
+    require_extended_run(name)
+    if found := shutil.which(name, path=os.pathsep.join([str(TOOLS), os.environ["PATH"]])):
+        return found
+    if os.environ.get("TOOLS_REQUIRED"):
+        pytest.fail(f"{name} is missing: tests/services installs it")
+    pytest.skip(f"needs {name}: with micromamba, `make test-all` installs it")

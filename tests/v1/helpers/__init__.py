@@ -1,0 +1,1 @@
+"""Helpers that only the tests of CipherMQ 1.x use."""
