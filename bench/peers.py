@@ -77,7 +77,7 @@ def add_options(parser: argparse.ArgumentParser) -> None:
         "--rabbitmq",
         type=Path,
         metavar="FOLDER",
-        help="of peers and everyday: a version of RabbitMQ that support.rabbit.newer_rabbitmq installed",
+        help="of peers and everyday: a RabbitMQ that support.rabbit.newer_rabbitmq installed",
     )
     parser.add_argument(
         "--picture", type=Path, metavar="FILE", help="of peers: draw the rates into an SVG file"

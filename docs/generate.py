@@ -530,7 +530,7 @@ def metrics_page() -> str:
 
 
 _BROKER_METRICS = f"""\
-The broker serves these metrics at `/metrics`, for [Prometheus](../operations/monitoring.md#monitor-with-prometheus-and-grafana).
+The broker serves these metrics at `/metrics`, for [Prometheus](../operations/monitoring.md).
 Totals begin at 0 when the broker starts. Metrics with the label `queue` exist for the first
 {HTTP_METRIC_QUEUES:,} queues, and for none with `http.names = false`; the others cover all
 queues.

@@ -46,7 +46,7 @@ def test_every_effect_happens_once(
     monkeypatch: pytest.MonkeyPatch,
     capfd: pytest.CaptureFixture[str],
 ) -> None:
-    """The demo runs in this process, so that `support.suite.preloading` forks its many processes."""
+    """The demo runs in this process, so that `support.suite.preloading` forks its processes."""
     kept, more = directory / "kept", []
     if database == "postgres":
         required_binaries()

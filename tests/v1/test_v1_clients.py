@@ -1,5 +1,5 @@
-"""The client programs of 1.x in `support.queues.v1_clients` behave as the real ones, over TLS 1.2 and
-1.3."""
+"""The client programs of 1.x in `support.queues.v1_clients` behave as the real ones, over
+TLS 1.2 and 1.3."""
 
 from __future__ import annotations
 

@@ -2,8 +2,10 @@
 
     PYTHONPATH=src:tests python -m vectors.make_v1
 
-Nothing in it is drawn at random, and the boxes are those of `support.security.nacl`, so that none of the
-code under test takes part: each run writes the same file. Binary values are hexadecimal where they
+Nothing in it is drawn at random, and the boxes are those of `support.security.nacl`, so that none
+of the code under test takes part: each run writes the same file.
+
+Binary values are hexadecimal where they
 are not part of a message.
 """
 

@@ -24,7 +24,7 @@ def background_broker(
 ) -> Iterator[Broker]:
     """Run the broker of `deployment` until the block ends.
 
-    `sections` overrides its settings. With `zmq`, it also listens over ZeroMQ. `support.queues.engines`
+    `sections` overrides its settings. With `zmq`, it also listens over ZeroMQ. `engines.py`
     explains `on`.
     """
     started = threading.Event()

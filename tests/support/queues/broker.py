@@ -200,7 +200,7 @@ async def running_broker(
     on: Callable[..., Broker] = Broker,
     **sections: Mapping[str, Any],
 ) -> AsyncIterator[Broker]:
-    """Run a broker until the block ends. `on` is the fixture `engine` of `support.queues.engines`."""
+    """Run a broker until the block ends. `on` is the fixture `engine` of `engines.py`."""
     broker = on(deployment, options, sections, zmq=zmq, rereads=rereads)
     await broker.start()
     try:

@@ -1,7 +1,7 @@
 """Another RabbitMQ beside the one that is installed, for tests of moves to a newer version, and a
 newer NATS for `python -m bench peers`::
 
-    python -m support.rabbit.newer_rabbitmq ~/newer  # in tests/, as root on Debian: a minute, 400 MB
+    python -m support.rabbit.newer_rabbitmq ~/newer  # in tests/, as root on Debian: 1 min, 400 MB
     NEWER_RABBITMQ=~/newer make test-all ARGS='-k newer'
 
 This installs the next Debian release, with both packages, in a folder. The node runs inside that

@@ -2,12 +2,12 @@
 
 ::
 
-    async def test_something(blue, green):          # two nodes, `support.rabbit.rabbitmq`'s fixtures
+    async def test_something(blue, green):          # two nodes, from this module's fixtures
         with blue.vhost() as vhost:
             connection = await aiormq.connect(blue.url(vhost.name))
 
 A node is started when a test first asks for it, once for a whole run, however many workers there
-are; `support.rabbit.rabbitmq_supervisor` runs it. Each test works in virtual hosts of its own. A test that
+are; `rabbitmq_supervisor.py` runs it. Each test works in virtual hosts of its own. A test that
 does something to a node that others would notice (kill it, raise its alarms) uses `rabbitmq_alone`.
 Its nodes are separate ones, so that such tests wait only for each other.
 """
@@ -375,7 +375,7 @@ def green(rabbitmq_shared: RabbitMQ) -> Node:
 
 @pytest.fixture
 def newer(rabbitmq_shared: RabbitMQ) -> Node:
-    """A RabbitMQ 4 node, if one is installed. `support.rabbit.newer_rabbitmq` explains how to get it."""
+    """A RabbitMQ 4 node, if one is installed. `newer_rabbitmq.py` explains how to get it."""
     if "NEWER_RABBITMQ" not in os.environ:
         pytest.skip("No newer RabbitMQ was installed (support/rabbit/newer_rabbitmq.py says how)")
     node = rabbitmq_shared.start(rabbitmq_supervisor.NEWER)

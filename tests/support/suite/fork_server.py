@@ -1,4 +1,4 @@
-"""Imports a command's modules once, and forks a process for each request of `support.suite.preloading`.
+"""Imports a command's modules once, and forks a process for each request of `preloading.py`.
 
 python -P fork_server.py SOCKET_DESCRIPTOR COMMAND_MODULE PRELOADED_MODULE…
 """

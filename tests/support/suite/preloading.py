@@ -1,7 +1,7 @@
 """Starts our commands by forking a process that has imported their modules already.
 
 Imports take most of a command's CPU time in a test. So `subprocess.Popen` hands ``python -m
-ciphermq …`` and the proxy's commands to `support.suite.fork_server`. The result is a real child of the
+ciphermq …`` and the proxy's commands to `fork_server.py`. The result is a real child of the
 test's process, with the given streams, directory and environment.
 
 A new interpreter still starts in `make soak`, in the files of `_REAL_STARTS`, for released code,

@@ -1,4 +1,4 @@
-"""``python -m system.helpers.keyed_worker async|blocking BROKER DATABASE``: fills the table `effects`."""
+"""A worker that fills the table `effects`. It takes ``async|blocking BROKER DATABASE``."""
 
 from __future__ import annotations
 

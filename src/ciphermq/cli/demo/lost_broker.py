@@ -126,7 +126,7 @@ def _where_next(keep: Path | None) -> str:
         return f"The logs of all processes are in {keep / 'run'}."
     return """Where to look next:
   docs/start/guarantees.md                says why nothing was lost
-  docs/runbooks/broker-data.md#without-a-backup              says what an operator does after such a loss
+  docs/runbooks/broker-data.md            says what an operator does after such a loss
   ciphermq demo --lose-broker --keep DIR  keeps the logs, and SQLite's databases"""
 
 

@@ -179,4 +179,5 @@ def _production_steps(server: Path, host: str, passphrase_file: Path | None, at:
   3. Make each service's identity, and move the directory NAME to the service's machine:
        ciphermq identity add NAME{ca}
        ciphermq identity mount NAME NAME/identity --state NAME/state{at}
-  4. Load the alert rules, and back up the CA and the broker daily (docs/operations/production.md)."""
+  4. Load the alert rules, and back up the CA, the broker and your services daily
+     (docs/operations/production.md)."""
