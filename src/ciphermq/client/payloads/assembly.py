@@ -18,7 +18,7 @@ from hashlib import sha256
 from pathlib import Path
 from typing import Final, Protocol
 
-from ciphermq._common import clock, disk, limits
+from ciphermq._common import clock, disk, forking, limits
 from ciphermq._common.threads import in_background
 from ciphermq.client.payloads.content import FEW_BYTES
 from ciphermq.client.payloads.headers import PayloadManifest
@@ -125,7 +125,7 @@ class FileAssembly:
                 continue
             os.close(descriptor)
             try:
-                self._fd = disk.claim(path)
+                self._fd = _lock(path)
             except BlockingIOError:  # another receiver has locked this file
                 self._name += f"-{secrets.token_hex(4)}"
                 self.path = self._directory / f"{self._name}{_UNFINISHED}"
@@ -138,7 +138,7 @@ class FileAssembly:
                 self.close()
                 continue
             return
-        self._fd = disk.claim(self.path)
+        self._fd = _lock(self.path)
 
     def _read(self) -> None:
         """Hash the whole chunks that the file contains, and cut off the rest."""
@@ -186,7 +186,7 @@ class FileAssembly:
         """See `Assembly`. The file stays for the next delivery."""
         descriptor, self._fd = self._fd, -1
         if descriptor >= 0:
-            os.close(descriptor)
+            forking.close_lock(descriptor)
 
     def __del__(self) -> None:
         # If a message is dropped before the application gets it, nobody calls `remove`. So we
@@ -199,6 +199,10 @@ class FileAssembly:
             with suppress(OSError):  # the application may have moved it away
                 self.path.unlink()
         self.close()
+
+
+def _lock(path: Path) -> int:
+    return forking.open_lock(lambda: disk.claim(path))
 
 
 class _explained:  # noqa: N801 - used like a function

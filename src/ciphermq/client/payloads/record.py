@@ -16,7 +16,7 @@ from typing import Any, Final
 
 import msgspec
 
-from ciphermq._common import clock, disk, limits, system
+from ciphermq._common import clock, disk, forking, limits, system
 from ciphermq._common.decoding import UNDECODABLE
 from ciphermq.client.payloads.content import FileContent, FileState
 from ciphermq.protocol import payload as naming
@@ -148,7 +148,7 @@ class FileRecord(UploadRecord):
                     system.sync_data(self._fd)
                 with suppress(OSError):
                     self._path.unlink(missing_ok=True)
-            os.close(self._fd)
+            forking.close_lock(self._fd)
 
 
 def open_record(
@@ -166,7 +166,7 @@ def open_record(
     try:
         disk.make_private_directory(directory)
         _prune(directory)
-        descriptor = disk.claim(path)
+        descriptor = forking.open_lock(lambda: disk.claim(path))
     except OSError:
         # Another process is sending this file, or the identity's directory is read-only.
         return UploadRecord(), None
