@@ -2,17 +2,22 @@
 
 from __future__ import annotations
 
+import asyncio
 import fcntl
 import socket
 import subprocess
 import sys
+from contextlib import AsyncExitStack
 
 import pytest
 
+from ciphermq import Service
+from ciphermq.service.borrowed import BorrowedConnection
 from ciphermq.testing.processes import free_port
-from support.service_processes import started
-from support.services import dead_letters, place
-from support.waiting import until
+from service.helpers.handler_stacks import STACKS, Stack
+from service.helpers.service_processes import started
+from support.queues.services import dead_letters, place
+from support.waiting import until, until_async
 
 pytestmark = pytest.mark.extended
 
@@ -146,6 +151,72 @@ def test_a_forked_child_keeps_no_lock_and_no_port(
             for name in ("billing.db.relay", "billing.db-wal"):
                 with (tmp_path / name).open() as file:
                     fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+
+
+FORKS_WITH_ENGINE = """
+from sqlalchemy import create_engine
+from sqlalchemy.ext.asyncio import async_sessionmaker, create_async_engine
+from sqlalchemy.orm import sessionmaker
+
+url = os.environ["DATABASE"].replace("://", "+{driver}://")
+service = ciphermq.Service("billing", database={sessions})
+"""
+
+
+@pytest.mark.parametrize(
+    ("driver", "sessions", "handler"),
+    [
+        ("psycopg", "sessionmaker(create_engine(url))", FORKS),
+        (
+            "asyncpg",
+            "async_sessionmaker(create_async_engine(url))",
+            FORKS.replace("def ", "async def "),
+        ),
+    ],
+    ids=["blocking", "async"],
+)
+def test_a_forked_child_keeps_no_transaction_on_the_applications_connection(
+    tmp_path, broker, shop, database, monkeypatch, driver, sessions, handler
+):
+    monkeypatch.setenv("DATABASE", database.url)
+    module = HEAD + FORKS_WITH_ENGINE.format(driver=driver, sessions=sessions) + handler
+    writers = (
+        "SELECT FROM pg_stat_activity WHERE datname = current_database()"
+        " AND backend_xid IS NOT NULL"
+    )
+    with started(broker, tmp_path, module) as worker:
+        worker.wait_for("the service is ready")
+        place(shop, 1)
+        worker.wait_for("the child runs")
+        assert database.rows(writers)
+        worker.process.kill()
+        until(lambda: not database.rows(writers), "the handler's transaction has ended")
+
+
+@pytest.mark.parametrize(
+    "name", [each for each in STACKS if "sqlite" not in each and "url" not in each]
+)
+async def test_a_call_finds_the_socket_of_each_kind_of_pool(
+    name, broker, shop, database, monkeypatch
+):
+    found = []
+    monkeypatch.setattr(
+        BorrowedConnection, "keep_from_children", lambda self: found.append(self.descriptor())
+    )
+    stack = Stack(name)
+    service = Service("billing", database="unused.db", identity=broker.identity("billing"))
+
+    @service.handler(senders="shop")
+    @stack.handler
+    async def handle(payload, db, message):
+        pass
+
+    async with AsyncExitStack() as exits:
+        where = await stack.database(database, exits)
+        await exits.enter_async_context(service.lifespan(database=where))
+        await asyncio.to_thread(place, shop, 1)
+        await until_async(lambda: found)
+    assert found[0] > 0
 
 
 KEYED = """

@@ -16,6 +16,7 @@ from functools import cached_property
 from importlib import import_module
 from typing import Any, cast
 
+from ciphermq._common import forking
 from ciphermq.client.database import failures, guard, guard_hooks, private_attributes
 from ciphermq.client.database.application import ApplicationSide
 from ciphermq.client.database.drivers import AsyncDriver, BlockingDriver, driver_of
@@ -58,6 +59,22 @@ class BorrowedConnection:
         blocking = getattr(self.connection, "sync_session", self.connection)
         driver = driver_of(getattr(blocking, "sync_connection", blocking))
         return private_attributes.driver_connection(driver.raw())
+
+    def descriptor(self) -> int | None:
+        """Return the descriptor of the connection's socket, or None if the driver hides it."""
+        raw = self.raw()
+        if failures.library(raw) == "asyncpg":
+            raw = private_attributes.asyncpg_socket(raw)
+        return raw.fileno() if hasattr(raw, "fileno") else None
+
+    def keep_from_children(self) -> None:
+        """Disconnect this connection in every child forked from now on.
+
+        A handler's transaction locks its message's row in the Inbox. If the worker is killed, a
+        child's copy of the socket would keep that transaction open, and block every retry.
+        """
+        if (descriptor := self.descriptor()) is not None:
+            forking.keep_descriptor_from_children(descriptor)
 
     def check_driver(self) -> None:
         """Raise `InboxError` if we can't hook this version of the database driver. The hooks are

@@ -13,7 +13,6 @@ from contextlib import (
 from typing import Final
 
 from ciphermq._common.threads import in_background
-from ciphermq.client.database import failures, private_attributes
 from ciphermq.client.receiving.calls.call import HandlerCall
 from ciphermq.service.borrowed import BorrowedConnection
 from ciphermq.service.database import cancellable
@@ -32,12 +31,10 @@ def disconnecting(call: HandlerCall, borrowed: BorrowedConnection) -> Iterator[N
     Otherwise the hung transaction would keep the Inbox rows of all its messages locked. Retries of
     the other messages would wait for those locks, and time out too.
     """
-    raw = borrowed.raw()
-    if failures.library(raw) == "asyncpg":
-        raw = private_attributes.asyncpg_socket(raw)
+    descriptor = borrowed.descriptor()
     # Duplicate the socket, because the driver may close its descriptor at any time, and the number
     # may be reused.
-    own = sockets.duplicate(raw.fileno()) if hasattr(raw, "fileno") else None
+    own = None if descriptor is None else sockets.duplicate(descriptor)
 
     def disconnect() -> None:
         if own is not None:

@@ -263,6 +263,8 @@ class PostgresDatabase(ServiceDatabase):
                 ):
                     progress.has_begun = True
                     self._read_only_since = None
+                    if self._pool.is_applications:
+                        borrowed.keep_from_children()
                     if is_shared:
                         shared = PostgresSharedTransaction(borrowed, self._settings, self.enclosing)
                         borrowed.perform(shared.begin(), prepare=not self._pool.is_applications)
@@ -306,6 +308,8 @@ class PostgresDatabase(ServiceDatabase):
                         async with inbox.transaction_for_async(borrowed.connection, work):
                             progress.has_begun = True
                             self._read_only_since = None
+                            if self._pool.is_applications:
+                                borrowed.keep_from_children()
                             # If the block fails, tasks that the handler has started may still use
                             # the connection. So it is discarded unless the block succeeds.
                             borrowed.must_discard = True
