@@ -31,6 +31,8 @@ MODULES = {
         "ciphermq.client.outbox.outcomes.FailedMessages",
         "ciphermq.client.outbox.outcomes.MessageState",
         "ciphermq.client.outbox.status.OutboxStatus",
+        "ciphermq.client.outbox.jobs.JobSummary",
+        "ciphermq.client.outbox.jobs.Job",
         "ciphermq.client.outbox.recovery.lost_messages.ResentMessages",
         "ciphermq.client.outbox.proofs.DeliveryProof",
         "ciphermq.client.inbox.pending.Rejected",
@@ -90,7 +92,8 @@ TOPICS = (
     Topic(
         "api-messages.md",
         "Senders, receivers and messages",
-        "A client makes senders and [receivers](../client/basics.md#receive), and a receiver delivers messages.",
+        "A client makes senders and [receivers](../client/basics.md#receive), "
+        "and a receiver delivers messages.",
         ("Sender", "OutgoingMessage", "Receiver", "Message", "Batch", "MessageGap"),
     ),
     Topic(
@@ -103,6 +106,8 @@ TOPICS = (
             "PostgresOutbox",
             "Relay",
             "OutboxStatus",
+            "JobSummary",
+            "Job",
             "MessageState",
             "FailedMessages",
             "ResentMessages",
@@ -119,20 +124,22 @@ TOPICS = (
     Topic(
         "api-identities.md",
         "Identities and groups",
-        "An identity has a client's certificate and keys. The members of a [group](../client/groups.md) "
-        "share a key.",
+        "An identity has a client's certificate and keys. The members of a "
+        "[group](../client/groups.md) share a key.",
         ("Identity", "Groups", "V1Peers"),
     ),
     Topic(
         "api-sync.md",
         "Blocking client",
-        "`ciphermq.sync` is the client for [programs without asyncio](../client/basics.md#without-async).",
+        "`ciphermq.sync` is the client for "
+        "[programs without asyncio](../client/basics.md#without-async).",
         modules=("ciphermq.sync",),
     ),
     Topic(
         "api-extensions.md",
         "Celery, sealed AMQP and tokens",
-        "Transactional tasks for [Celery](../extensions/celery.md), [sealed AMQP](../extensions/sealed-amqp.md) on RabbitMQ, "
+        "Transactional tasks for [Celery](../extensions/celery.md), "
+        "[sealed AMQP](../extensions/sealed-amqp.md) on RabbitMQ, "
         "and encryption with [a hardware token](../security/tokens.md).",
         modules=("ciphermq.kombu.tasks", "ciphermq.amqp", "ciphermq.hsm"),
     ),
@@ -155,7 +162,7 @@ NOT_CONSTRUCTED = {
     "Batch", "Client", "FailedMessages", "Groups", "HashTable", "Message", "MessageGap", "Peer",
     "ReceivedAmqp", "Receiver", "Rejected", "Relay", "SealedMessage", "Sender", "TableReader",
     "V1Peers", "DeliveryProof", "MessageState", "OutboxStatus", "ResentMessages",
-    "SentMessage",
+    "JobSummary", "Job", "SentMessage",
 }  # fmt: skip
 """Classes whose objects a program only gets, so that their constructors are not public."""
 

@@ -19,8 +19,8 @@ from ciphermq.protocol import ids, pause_notice
 from ciphermq.service import attempt_counts
 from ciphermq.service.attempt_counts import MessageHistory
 from ciphermq.service.calls import progress
-from support.service_processes import started
-from support.services import Order, count_of, dead_letters, place
+from service.helpers.service_processes import started
+from support.queues.services import Order, count_of, dead_letters, place
 from support.waiting import until
 
 HOUR = 3600
@@ -317,6 +317,8 @@ def test_retry_runs_a_paused_job_now(jobs):
     jobs.wait_for_pause(attempts=2)
     jobs.action = succeed
     with _open(str(jobs.where)) as outbox:
+        (listed,) = outbox.status().jobs.first
+        assert (listed.message_id, listed.attempts) == (job, 2)
         assert outbox.retry(job) == 1
     jobs.wait_for(job, "done")
     assert jobs.calls == [1, 1, 1]

@@ -151,7 +151,7 @@ def status(
     """
     import msgspec
 
-    from ciphermq.cli.messages.outbox_jobs import JobSummary, print_jobs
+    from ciphermq.cli.messages.outbox_jobs import print_jobs
     from ciphermq.client.outbox.base import store_of
     from ciphermq.client.outbox.recovery import lost_messages
     from ciphermq.client.outbox.status import read_backlogs, read_key_backlogs
@@ -165,7 +165,6 @@ def status(
             print_note(f"more than {most_keys} keys have held messages: --keys lists more")
         may_need_retry = any(key.first_status in ("failed", "rejected") for key in keys)
         retryable = _retryable(outbox) if may_need_retry else {}
-        jobs = JobSummary.read(outbox)
         resends = store_of(outbox).read(lost_messages.unfinished())
     for name, since_ms in sorted(resends.items()):
         print_note(
@@ -175,10 +174,8 @@ def status(
     said = f"{found.waiting:,} waiting, {found.owed:,} without a receipt, {found.failed:,} failed"
     if found.waiting or found.owed:
         said += f"; the oldest has waited for {found.oldest_age:,.0f} s"
-    data = msgspec.to_builtins(found) | msgspec.to_builtins(
-        {"destinations": backlogs, "keys": keys}
-    )
-    data |= {"jobs": msgspec.to_builtins(jobs)} if jobs else {}
+    members = msgspec.structs.asdict(found) | {"destinations": backlogs, "keys": keys}
+    data = msgspec.to_builtins({name: each for name, each in members.items() if each is not None})
     report(said, data, as_json=as_json)
     if as_json:
         return
@@ -207,7 +204,7 @@ def status(
             ("to", "exchange", "queue or key", "messages", "oldest id"),
             ((",".join(to), *rest) for to, *rest in map(msgspec.structs.astuple, backlogs)),
         )
-    print_jobs(jobs)
+    print_jobs(found.jobs)
 
 
 def _retryable(outbox: OutboxBase) -> dict[str, set[str]]:

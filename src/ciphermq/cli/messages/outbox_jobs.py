@@ -5,16 +5,11 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, Final
 
-import msgspec
-
 from ciphermq.cli.common.output import print_table
 from ciphermq.client.outbox import jobs, outcomes
 from ciphermq.client.outbox.base import OutboxBase, store_of
-from ciphermq.client.outbox.jobs import Job, Obstacle
+from ciphermq.client.outbox.jobs import Job, JobSummary, Obstacle
 from ciphermq.crypto.pki import dates
-
-_LISTED: Final = 10
-"""How many running jobs `status` lists, and how many paused ones."""
 
 _NOT_OWN: Final = (
     "is handled here, but is not in this Outbox. Only a job that a service has sent to itself, "
@@ -50,25 +45,6 @@ def explanations(
     store = store_of(outbox)
     found = store.read(jobs.obstacles(outcomes.by_row(message_ids), store.now_ms(), to))
     return [f"{each} {texts[obstacle]}" for each, obstacle in found.items() if obstacle in texts]
-
-
-class JobSummary(msgspec.Struct, frozen=True):
-    """How many jobs run and how many are paused, with the first few of each."""
-
-    running: int
-    paused: int
-    first: list[Job]
-
-    @classmethod
-    def read(cls, outbox: OutboxBase) -> JobSummary | None:
-        """Return the summary, or None if no service uses the Outbox's database."""
-        store = store_of(outbox)
-        found = store.read(jobs.read_jobs(store.now_ms()))
-        if found is None:
-            return None
-        running = [job for job in found if job.due_ms is None]
-        paused = found[len(running) :]
-        return cls(len(running), len(paused), running[:_LISTED] + paused[:_LISTED])
 
 
 def print_jobs(summary: JobSummary | None) -> None:

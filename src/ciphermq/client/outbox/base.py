@@ -18,7 +18,7 @@ from ciphermq.client.outbox.outcomes import FailedMessages, MessageState
 from ciphermq.client.outbox.recovery import forgetting, lost_messages
 from ciphermq.client.outbox.recovery.lost_messages import ResentMessages
 from ciphermq.client.outbox.resending import Receipts
-from ciphermq.client.outbox.status import OutboxStatus, read_status
+from ciphermq.client.outbox.status import OutboxStatus, read_status_with_jobs
 from ciphermq.client.outbox.store import AddedRows, OutboxStore, RelayDatabase
 from ciphermq.errors import UsageError, WaitTimeout
 from ciphermq.protocol import ids
@@ -108,12 +108,12 @@ class OutboxBase:
         """Count the messages in each state. This reads every row, without its payload.
 
         Returns:
-            The counts, and the age of the oldest message.
+            The counts, the age of the oldest message, and a service's running and paused jobs.
 
         Raises:
             StoreError: The Outbox can't be read.
         """
-        return self._store.read(read_status(self._store.now_ms()))
+        return self._store.read(read_status_with_jobs(self._store.now_ms()))
 
     def failed(self) -> list[FailedMessages]:
         """List the messages that the relay has stopped sending, for example for lack of a receipt.

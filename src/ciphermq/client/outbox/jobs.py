@@ -25,6 +25,9 @@ from ciphermq.protocol.bitmap import Bitmap
 ATTEMPTS: Final = "ciphermq_service_attempts"
 CLAIMS: Final = "ciphermq_claims"
 
+_LISTED: Final = 10
+"""How many running jobs a summary lists, and how many paused ones."""
+
 
 def _find_table(name: str, *rights: str) -> str:
     checks = (f"has_table_privilege(to_regclass('{name}'), '{right}')" for right in rights)
@@ -41,16 +44,48 @@ FIND_WRITABLE_ATTEMPTS: Final = _find_table(ATTEMPTS, "SELECT", "INSERT", "UPDAT
 
 
 class Job(msgspec.Struct, frozen=True):
-    """A message that a service is handling, or that waits for its next attempt."""
+    """A message that a service is handling, or that waits for its next attempt.
+
+    Attributes:
+        message_id: The id that the sender's `send` has returned.
+        queue: The queue from which the service has the message.
+        sender: The id of the client that has sent the message.
+        attempts: The attempts so far, including one that is running.
+        due_ms: When the next attempt is due, in milliseconds since 1970, or None if the job is
+            running.
+        has_key: Whether the job's handler is known to have a `key`.
+    """
 
     message_id: str
     queue: str
     sender: str
     attempts: int
-    """The attempts so far, including one that is running."""
     due_ms: int | None = None
-    """When the next attempt is due, or None if the job is running."""
     has_key: bool = False
+
+
+class JobSummary(msgspec.Struct, frozen=True):
+    """How many of a service's jobs run and how many are paused.
+
+    Attributes:
+        running: Jobs whose call is running, apart from first attempts in a transaction.
+        paused: Jobs whose next attempt is not due yet.
+        first: The first ten running jobs, and then the ten paused jobs that are due first.
+    """
+
+    running: int
+    paused: int
+    first: list[Job]
+
+
+def read_summary(now_ms: int) -> Operation[JobSummary | None]:
+    """Return the summary of the jobs, or None if no service uses the database."""
+    found = yield from read_jobs(now_ms)
+    if found is None:
+        return None
+    running = [job for job in found if job.due_ms is None]
+    paused = found[len(running) :]
+    return JobSummary(len(running), len(paused), running[:_LISTED] + paused[:_LISTED])
 
 
 def read_jobs(now_ms: int) -> Operation[list[Job] | None]:

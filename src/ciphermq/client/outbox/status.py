@@ -8,6 +8,7 @@ import msgspec
 
 from ciphermq.client.database.operations import Operation, Sql
 from ciphermq.client.outbox import paused_rows, rejected_messages, revoked_readers, stalls
+from ciphermq.client.outbox.jobs import JobSummary, read_summary
 from ciphermq.client.outbox.order import key_holds, key_order
 from ciphermq.errors import BatchError
 from ciphermq.protocol import bitmap, body, ids
@@ -34,6 +35,8 @@ class OutboxStatus(msgspec.Struct, frozen=True):
         rejected: Rejected messages whose payloads are kept, so that they can be sent again.
         stalled_for: Seconds for which the broker has confirmed none of a destination's messages. It
             is 0 until that has lasted for 30 seconds.
+        jobs: The running and paused jobs of the service that uses this database, whoever has sent
+            them, or None if no service uses it.
     """
 
     waiting: int
@@ -46,10 +49,18 @@ class OutboxStatus(msgspec.Struct, frozen=True):
     oldest_held_age: float = 0.0
     rejected: int = 0
     stalled_for: float = 0.0
+    jobs: JobSummary | None = None
+
+
+def read_status_with_jobs(now_ms: int) -> Operation[OutboxStatus]:
+    """Count the messages and the jobs, for `Outbox.status`."""
+    status = yield from read_status(now_ms)
+    jobs = yield from read_summary(now_ms)
+    return msgspec.structs.replace(status, jobs=jobs)
 
 
 def read_status(now_ms: int, rejected: int | None = None) -> Operation[OutboxStatus]:
-    """Count the messages for `Outbox.status`.
+    """Count the messages, but not a service's jobs.
 
     If `rejected` is given, it is used as the number of rejected messages, which are then not
     counted.
