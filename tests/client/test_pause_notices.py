@@ -11,12 +11,12 @@ from ciphermq._common.clock import now_ms
 from ciphermq.client.outbox import paused_rows
 from ciphermq.client.outbox.base import store_of
 from ciphermq.client.outbox.relay import overdue
-from ciphermq.client.outbox.resending import Evidence
+from ciphermq.client.outbox.resending import Evidence, ResendSchedule
 from ciphermq.client.outbox.status import read_status
 from ciphermq.crypto import receipts
 from ciphermq.protocol import ids, pause_notice
 from ciphermq.protocol.pause_notice import PauseNotice
-from support.outboxes import make_outbox
+from support.sql.outboxes import make_outbox
 from support.waiting import until_async
 
 __all__ = ["make_outbox"]
@@ -35,6 +35,18 @@ def test_a_notice_has_the_documented_bytes():
 def test_a_malformed_or_oversized_notice_is_ignored():
     wrong = [base64.b64encode(bytes(size)).decode() for size in (*range(33), 34, 9 + 24 * 257)]
     assert {pause_notice.decode(each) for each in (*wrong, "?", "ü")} == {None}
+
+
+@pytest.mark.parametrize(("seconds", "interval"), [(0.001, 0.1), (0.2, 20), (5, 60)])
+def test_a_slow_search_past_paused_rows_is_repeated_less_often_until_a_loss(seconds, interval):
+    schedule = ResendSchedule(POLICY, now=0)
+    schedule.found_nothing(0, seconds)
+    assert schedule.search_at <= 0
+    schedule.has_seen_pauses = True
+    schedule.found_nothing(0, seconds)
+    assert schedule.search_at == pytest.approx(interval)
+    assert schedule.accepts_loss(seconds)
+    assert schedule.search_at <= 0
 
 
 class SentRows:

@@ -45,6 +45,10 @@ RECEIPTS_KEPT: Final = 7 * limits.DAY  # limit
 """How long an Outbox keeps a receipt, by default."""
 
 _DOUBLINGS: Final = 6
+_SEARCH_SHARE: Final = 0.01
+"""The share of its time that a relay with paused messages may spend on searching for lost ones."""
+_LONGEST_SEARCH_INTERVAL: Final = 60.0
+
 _BACKLOG_READ_TIME: Final = 5.0
 """The seconds that a newly connected relay gets to read the receipts that are waiting for it,
 before it treats the lack of receipts as a sign of loss.
@@ -182,6 +186,19 @@ class ResendSchedule:
         self._loss_at = -math.inf
         self.interval = min(1.0, self._after / 4)
         """Seconds between two checks for overdue messages."""
+        self.has_seen_pauses = False
+        self.search_at = -math.inf
+        """The time before which a check doesn't search the table."""
+
+    def found_nothing(self, began: float, now: float) -> None:
+        """Note that a search for overdue messages has ended without a result.
+
+        No index skips paused rows, so each search reads them all. The longer that takes, the less
+        often the relay searches, but at least once in each `resend_after`.
+        """
+        if self.has_seen_pauses:
+            interval = (now - began) / _SEARCH_SHARE
+            self.search_at = began + min(interval, self._after, _LONGEST_SEARCH_INTERVAL)
 
     def not_listening(self, now: float) -> None:
         """Note that receipts can't arrive now, so that their absence is not taken as evidence."""
@@ -224,6 +241,7 @@ class ResendSchedule:
         if since_ms > 2 * backoff_ms(self._policy, _DOUBLINGS + 1):
             self._losses = 0
         self._losses, self._loss_at = self._losses + 1, now
+        self.search_at = -math.inf
         return True
 
     @staticmethod

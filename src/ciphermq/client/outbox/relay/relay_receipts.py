@@ -272,6 +272,7 @@ class ReceiptTracker:
         notice = pause_notice.decode(message.headers.get(pause_notice.HEADER, ""))
         if notice is None or message.sender != receipt.signer:
             return 0, False
+        self._schedule.has_seen_pauses = True
         is_news = yield from paused_rows.postpone(
             notice, said.at_ms, routes, self._policy, now_ms()
         )
@@ -335,9 +336,14 @@ class ReceiptTracker:
         if not (evidence := self._evidence(await self._in_thread(read, awaiting), is_blocked)):
             return []
         await self._probe_keys([route for route, each in evidence.items() if each.silent])
-        return list(
-            await self._in_thread(read, overdue.routes_to_review(evidence, now_ms(), self._policy))
-        )
+        began = self._loop.time()
+        if began < self._schedule.search_at:
+            return []
+        search = overdue.routes_to_review(evidence, now_ms(), self._policy)
+        routes: list[int] = await self._in_thread(read, search)
+        if not routes:
+            self._schedule.found_nothing(began, self._loop.time())
+        return routes
 
     async def _probe_keys(self, silent: list[int]) -> None:
         is_due = silent and self._tables.keys.has_table and self._loop.time() >= self._probe_at
