@@ -6,11 +6,13 @@ import sqlite3
 
 import pytest
 
+from ciphermq.client.database import failures
 from ciphermq.client.receiving.calls.handling import HandlerFailure
 from ciphermq.client.receiving.settlements import nack, reject, release
 from ciphermq.errors import AlreadyDone, BatchTooOld, InboxError, OutboxFull, Requeue
 from ciphermq.protocol.retry_policy import RetryPolicy
 from ciphermq.service.call_slots import NoConnection
+from ciphermq.service.database import is_unavailable
 from ciphermq.service.failure_policy import (
     CallCancelled,
     Cause,
@@ -86,3 +88,10 @@ def test_the_history_decides_between_a_pause_and_a_rejection(
     request = FailedCall(ValueError(), **facts).request
     backoff = (lambda failures: 100 * failures) if has_backoff else None
     assert verdict(request, failures, RetryPolicy("billing", 3), backoff) == expected
+
+
+def test_a_conclusive_error_is_not_taken_for_the_outage_during_which_it_was_raised():
+    error = InboxError("the password is wrong")
+    error.__context__ = LOCKED
+    assert is_unavailable(error)
+    assert not is_unavailable(failures.conclusive(error))

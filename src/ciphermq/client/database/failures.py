@@ -57,6 +57,7 @@ full, and so does PostgreSQL at a login while its disk is full ("could not write
 """
 
 _LACKS_SLOT: Final = "_ciphermq_may_lack_slot"
+_CONCLUSIVE: Final = "_ciphermq_is_conclusive"
 
 
 def original(error: BaseException) -> BaseException:
@@ -162,10 +163,22 @@ def explained_login(error: BaseException, tables: TableSet, place: str) -> Ciphe
     return failed_login(tables, str(explained(error, tables, place)), [error])
 
 
+def conclusive(error: CipherMQError) -> CipherMQError:
+    """Mark an error that says that an outage won't end by itself, and return the error.
+
+    Python chains such an error to the outage's error if it is raised in an `except` block. `causes`
+    doesn't look behind a marked error, so that the error is never taken for the outage.
+    """
+    setattr(error, _CONCLUSIVE, True)
+    return error
+
+
 def causes(error: BaseException) -> list[BaseException]:
     """Return the error with all its causes, contexts and group members, recursively."""
     found, met = [error], {id(error)}
     for each in found:  # the list grows during the loop
+        if getattr(each, _CONCLUSIVE, False):
+            continue
         members = each.exceptions if isinstance(each, BaseExceptionGroup) else ()
         for cause in (each.__cause__ or each.__context__, *members):
             if cause is not None and id(cause) not in met:

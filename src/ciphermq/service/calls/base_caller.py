@@ -102,10 +102,9 @@ class BaseCaller(Settler, ABC):
                     return source.progress.settled(call.message, self.call(source, call))
                 except Recalled:
                     return settlements.release()
-                except (NoConnection, Requeue) as error:
-                    outage = error
-                if not can_wait(call, outage):
-                    self._pause_or_end(call, outage)
+                except (NoConnection, Requeue) as outage:
+                    if not can_wait(call, outage):
+                        self._pause_or_end(call, outage)
         finally:
             call.thread = None
 
@@ -117,9 +116,6 @@ class BaseCaller(Settler, ABC):
     def _pause_or_end(self, call: HandlerCall, outage: NoConnection | Requeue) -> NoReturn:
         """Deal with an outage: raise `Requeue` to pause the handler, or raise the error of a new
         login if that error shows that waiting won't help.
-
-        Call this method outside an `except` block. Otherwise the login's error would have the
-        outage as its `__context__`, and would be taken for an outage too.
         """
         refusal = outage.error if isinstance(outage, NoConnection) else None
         if (refusal is not None or self.records.database_failed) and not self.admission.is_stopping:

@@ -101,7 +101,6 @@ class HandlerCaller(BaseCaller):
                 return source.progress.settled(call.message, await self.call_async(source, call))
             except Recalled:
                 return settlements.release()
-            except (NoConnection, Requeue) as error:
-                outage = error
-            if not can_wait(call, outage):
-                await in_thread(self._pause_or_end, call, outage)
+            except (NoConnection, Requeue) as outage:
+                if not can_wait(call, outage):
+                    await in_thread(self._pause_or_end, call, outage)

@@ -110,7 +110,6 @@ class PostgresDatabase(ServiceDatabase):
         self._loop: asyncio.AbstractEventLoop | None = None
         self._most_calls = 0
         self._read_only_since: float | None = None
-        self._has_stale_pool = False
         self._opened_outbox: PostgresOutboxStore | None = None
         """The Outbox, or None until its tables have been created or checked."""
 
@@ -172,12 +171,15 @@ class PostgresDatabase(ServiceDatabase):
                 new.first_schema()
         except InboxError as error:
             if not error.temporary:
+                failures.conclusive(error)
                 raise
         finally:
             self._checking_login.release()
         if refusal is not None and failures.is_wrong_login(refusal):
             if self._was_refused:
-                raise InboxError(f"the service's pool can't connect: {failures.reason(refusal)}")
+                raise failures.conclusive(
+                    InboxError(f"the service's pool can't connect: {failures.reason(refusal)}")
+                )
             self._was_refused = True
 
     @asynccontextmanager
@@ -246,7 +248,6 @@ class PostgresDatabase(ServiceDatabase):
         Inbox, and commit after the block. Yield the handler's `db`, or a
         `PostgresSharedTransaction` if `is_shared` is true.
         """
-        self._check_pool()
         work = TransactionWork(inbox, call.messages, call.handler_timeout)
         with (
             CallProgress(call, work) as progress,
@@ -296,7 +297,6 @@ class PostgresDatabase(ServiceDatabase):
     ) -> AsyncIterator[Any]:
         """Do what `_call_transaction` does, on an asynchronous connection. A timeout cancels the
         call's task, and so its running statement."""
-        self._check_pool()
         work = TransactionWork(inbox, call.messages, call.handler_timeout)
         with CallProgress(call, work) as progress:
             async with self._pool.borrow_async() as borrowed:
@@ -346,11 +346,11 @@ class PostgresDatabase(ServiceDatabase):
             # a failed attempt, every message would end up rejected. So we raise an `InboxError`,
             # which ends the service.
             raise InboxError(str(error)) from error
-        self._note_read_only(error)
+        self._check_read_only(error)
 
-    def _note_read_only(self, error: InboxError) -> None:
+    def _check_read_only(self, error: InboxError) -> None:
         """If `error` says that the connection is read-only, check whether the application's pool
-        still connects to the former primary after a failover. `_check_pool` acts on the result.
+        still connects to the former primary after a failover. Raise `InboxError` if that lasts.
         """
         if not (self._pool.is_applications and failures.is_read_only(error)):
             return
@@ -359,20 +359,12 @@ class PostgresDatabase(ServiceDatabase):
         self._read_only_since = None
         self._inbox.connection.probe(anew=False)  # raises while there is no primary
         self._read_only_since = now if since is None else since
-        self._has_stale_pool = now - self._read_only_since > SERVICE_STALE_POOL
-
-    def _check_pool(self) -> None:
-        """Raise `InboxError` if the application's pool still connects to a former primary.
-
-        `_note_read_only` detects that condition while it handles a read-only error. It can't raise
-        the `InboxError` itself, because the read-only error would become the `__context__`, and
-        make it look like a temporary outage. So the next handler call runs this check instead.
-        """
-        if self._has_stale_pool:
-            raise InboxError(
+        if now - self._read_only_since > SERVICE_STALE_POOL:
+            stale = InboxError(
                 f"the application's pool gives read-only connections, although {self._pool.login} "
                 "takes writes: add target_session_attrs=read-write to the pool's address"
             )
+            raise failures.conclusive(stale)
 
     @contextmanager
     def transaction(self, *, alone: bool = False) -> Iterator[Any]:
