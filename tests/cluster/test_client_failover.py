@@ -22,13 +22,13 @@ from ciphermq.server.catalog import AtRestKey, PostgresCatalog
 from ciphermq.server.cluster_parts import ClusterParts
 from ciphermq.server.server import Server
 from ciphermq.server.settings import DatabaseSection
-from support.broker import Broker
-from support.deployment import Deployment, make_deployment
-from support.lossy_proxy import LossyProxy
-from support.postgres import PASSWORD, USER, Postgres
-from support.rabbitmq import Vhost
-from support.rabbitmq_kit import options
+from cluster.helpers.rabbitmq_kit import options
+from support.machine.lossy_proxy import LossyProxy
+from support.queues.broker import Broker
+from support.queues.deployment import Deployment, make_deployment
+from support.rabbit.rabbitmq import Vhost
 from support.released import RELEASES, environment, source_of
+from support.sql.postgres import PASSWORD, USER, Postgres
 from support.waiting import until_async
 
 # The first test waits for RabbitMQ's start.
@@ -259,14 +259,40 @@ async def test_only_clients_that_need_the_database_leave_a_server_without_it(sit
     assert bobs in site.first.server.context.sessions
 
 
-async def test_an_identitys_consumers_gather_at_one_server_and_fail_over_together(
-    site: Site,
-) -> None:
+def close_bobs_best_server(site: Site) -> tuple[LinkedServer, LinkedServer]:
+    """Let clients begin at the server that bob doesn't prefer. Return both, the best first."""
     best, other = site.first, site.second
     if not server_choice.ranked_servers(site.url, "bob")[0].endswith(f":{best.clients.port}"):
         best, other = other, best
     best.clients.open = False
     other.clients.open = True
+    return best, other
+
+
+async def test_a_consumer_keeps_its_connection_if_its_preferred_server_hangs(site: Site) -> None:
+    best, other = close_bobs_best_server(site)
+    bob = await site.join("bob")
+    await bob.sender("bob").send("before")
+    best.clients.open = True
+    best.clients.interruptions.append(None)
+    link = bob._context.connection
+    async with bob.receiver(timeout=LONG) as messages:
+        assert (await anext(messages)).text == "before"
+        assert link.connections_made == 1
+        assert not link.current.replacing
+
+        # A routine reconnection doesn't move a working consumer either.
+        (session,) = other.server.context.sessions
+        session.connection.send(Reconnect(reason="new TLS keys"))
+        await until_async(lambda: link.connections_made == 2)
+        assert link.current.url.endswith(f":{other.clients.port}")
+
+
+async def test_an_identitys_consumers_gather_at_one_server_and_fail_over_together(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(server_choice, "_MOVE_TIMEOUT", LONG)
+    best, other = close_bobs_best_server(site)
     reversed_url = f"{site.second.clients.url},127.0.0.1:{site.first.clients.port}"
     workers = [await site.join("bob", url) for url in [site.url, reversed_url] * 3]
     sender = await site.join("bob")

@@ -14,6 +14,7 @@ import asyncio
 import math
 from collections import deque
 from collections.abc import AsyncGenerator, Awaitable, Callable
+from contextlib import suppress
 from typing import Final, Protocol
 
 from ciphermq._common import limits
@@ -129,6 +130,10 @@ class ReconnectingConnection:
         self._down_since = self._loop.time()
         self._last_error: Exception | None = None
         self._clock_asked_at = -math.inf
+        self._attempt_deadline = -math.inf
+        self._attempt_ended = asyncio.Event()
+        """Cleared while the attempt that `try_to_replace` has asked for is outstanding."""
+        self._attempt_ended.set()
 
     # --- for its users ----------------------------------------------------------------------------
 
@@ -213,6 +218,18 @@ class ReconnectingConnection:
             await asyncio.sleep(RETIRE_POLL)
         return self.current is not None
 
+    async def try_to_replace(self, limit: float) -> None:
+        """Make one attempt to replace the current connection, and wait for the attempt's end.
+
+        If no new connection is open after `limit` seconds, the current connection stays in use.
+        """
+        self._attempt_deadline = self._loop.time() + limit
+        self._attempt_ended.clear()
+        self._changed.set()
+        with suppress(TimeoutError):
+            async with asyncio.timeout_at(self._attempt_deadline):
+                await self._attempt_ended.wait()
+
     def describe(self) -> str:
         """Return the state of the connection, for error messages."""
         if self.current is not None:
@@ -286,23 +303,28 @@ class ReconnectingConnection:
         while True:
             connection = self.current
             if connection is None or connection.replacing:
-                await self._reconnect()
-                continue
-            await self._changed.wait()
-            self._changed.clear()
+                await self._reconnect(self._open_with_retries)
+            elif not self._attempt_ended.is_set():
+                await self._reconnect(self._open_before_deadline)
+            else:
+                await self._changed.wait()
+                self._changed.clear()
 
-    async def _reconnect(self) -> None:
+    async def _reconnect(self, opener: Callable[[], Awaitable[BrokerConnection | None]]) -> None:
         """Open the next connection. An unexpected error also fails all callers that wait for it."""
         connection = None
         try:
-            connection = await self._open_with_retries()
-            self._adopt(connection)
+            connection = await opener()
+            if connection is not None:
+                self._adopt(connection)
         except Exception as error:
             if connection is not None:
                 # Some listeners may not have been attached, so the connection can't be used.
                 connection.close("an internal error")
             self._fail_waiting(error)
             raise
+        finally:
+            self._attempt_ended.set()
 
     def _reconnect_task_ended(self, _: asyncio.Task[None]) -> None:
         """Restart the reconnect task if it ended without `close`.
@@ -327,6 +349,14 @@ class ReconnectingConnection:
             if self._reconnect_task is not None and not self._reconnect_task.done():
                 self._reconnect_task.cancel()
                 await asyncio.wait((self._reconnect_task,))
+
+    async def _open_before_deadline(self) -> BrokerConnection | None:
+        try:
+            async with asyncio.timeout_at(self._attempt_deadline):
+                return await self._opener()
+        except (CipherMQError, OSError) as error:
+            _log.debug("the client keeps its connection", reason=str(error) or "timeout")
+            return None
 
     async def _open_with_retries(self) -> BrokerConnection:
         logged: deque[str] = deque(maxlen=REASONS_REMEMBERED)

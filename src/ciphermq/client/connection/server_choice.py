@@ -15,13 +15,14 @@ from hashlib import sha256
 from typing import Final
 
 from ciphermq.client.connection.broker_connection import BrokerConnection
-from ciphermq.client.connection.reconnect import RETIRE_POLL, ReconnectingConnection
+from ciphermq.client.connection.reconnect import ReconnectingConnection
 from ciphermq.protocol.ids import receipt_queue_owner, reply_queue_owner
 from ciphermq.transport.address import parse_address, split_url
 
 _MOVE_TIMEOUT: Final = 2.0
 """Seconds that a new consumer waits for the connection to its identity's server. That server may be
-unreachable, so the consumer then begins at the present one.
+unreachable, and the client then stays where it is. A later move would interrupt a working consumer,
+whose messages could then be redelivered or change their order.
 """
 
 
@@ -43,38 +44,34 @@ class ServerChoice:
         self._connection = connection
         self._ranked: list[str] = []
         """The servers by preference, or an empty list until the client consumes from a cluster."""
-        self._leaving: BrokerConnection | None = None
-        self._move_deadline = 0.0
+        self._moving = asyncio.Lock()
         self.latest: BrokerConnection | None = None
         """The connection that was opened last, even if the client couldn't use it."""
 
     def order(self) -> list[str] | None:
         """Return the servers in the order for the next connection, or None for a random order."""
         ranked, latest = self._ranked, self.latest
-        if latest is None or latest is self._leaving or latest.url not in ranked:
+        if latest is None or latest.url not in ranked:
             return ranked or None
         stays = latest.alive and not latest.is_sent_away
         first = ranked.index(latest.url) + (0 if stays else 1)
         return ranked[first:] + ranked[:first]
 
-    async def before_consuming(self, connection: BrokerConnection, queue: str) -> bool:
-        """Move to the identity's server if `queue` is the first that this client consumes.
-
-        Return whether this call has waited. The caller must then look at the connection again.
-        """
-        loop = asyncio.get_running_loop()
-        # Only a cluster lacks exact counts. Replies and receipts are no work that workers share.
-        is_cluster = not connection.hello.guarantees.get("counts", True)
-        if not is_cluster or reply_queue_owner(queue) or receipt_queue_owner(queue):
-            return False
-        if not self._ranked:
+    async def before_consuming(self, queue: str) -> None:
+        """Move to the identity's server if `queue` is the first that this client consumes."""
+        # Replies and receipts are no work that workers share.
+        if reply_queue_owner(queue) or receipt_queue_owner(queue):
+            return
+        async with self._moving:
+            connection = self._connection.current
+            if connection is None or self._ranked:
+                return
+            if connection.hello.guarantees.get("counts", True):  # only a cluster lacks exact counts
+                return
             self._ranked = ranked_servers(self._connection.url, self._identity)
             if connection.url != self._ranked[0]:
-                self._leaving = connection
-                self._move_deadline = loop.time() + _MOVE_TIMEOUT
-                connection.replacing = True
-                self._connection.replace(connection)
-        if connection is not self._leaving or loop.time() >= self._move_deadline:
-            return False
-        await asyncio.sleep(RETIRE_POLL)
-        return True
+                self.latest = None  # so that `order` begins with the best server
+                try:
+                    await self._connection.try_to_replace(_MOVE_TIMEOUT)
+                finally:
+                    self.latest = self._connection.current or self.latest

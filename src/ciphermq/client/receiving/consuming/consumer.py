@@ -364,9 +364,8 @@ class QueueSubscription:
 
     async def _wait_for_preferred_server(self) -> bool:
         """Wait while the client moves to its identity's server. Return False after a stop."""
-        while not self._stopping and (connection := self._context.connection.current):
-            if not await self._context.servers.before_consuming(connection, self.queue):
-                break
+        if not self._stopping:
+            await self._context.servers.before_consuming(self.queue)
         return not self._stopping
 
     @property
