@@ -7,11 +7,12 @@ import asyncio
 import pytest
 
 from ciphermq.cluster.engine import excerpts, reader
+from ciphermq.cluster.engine.redrive import Redriver
 from ciphermq.cluster.engine.scan import QueueScan
 from ciphermq.errors import NotFound
 from ciphermq.protocol.topology import QueueSpec
-from support.engine_kit import consume, receive
-from support.operator_conformance import fill, fill_dead, listed
+from support.queues.engine_kit import consume, receive
+from support.queues.operator_conformance import fill, fill_dead, listed
 from support.waiting import until_async
 
 pytestmark = pytest.mark.extended
@@ -110,3 +111,19 @@ async def test_a_receiver_that_stops_after_a_long_listing_keeps_the_order(first,
     await first.cancel(number, release=True)
     await until_async(lambda: not first._readers.of("q"))
     assert (await receive(first, len(sent) - 1)).ids() == sent[1:]
+
+
+async def test_a_redrive_with_a_count_does_not_wait_for_each_confirmation(first, monkeypatch):
+    dead = await fill_dead(first, 50)
+    events, publish = [], Redriver._publish
+
+    async def record(*arguments):
+        events.append("published")
+        await publish(*arguments)
+        events.append("confirmed")
+
+    monkeypatch.setattr(Redriver, "_publish", record)
+    assert await first.redrive("dead.q", messages=40) == 40
+    assert events.index("confirmed") > 1
+    assert await listed(first, "q") == dead[:40]
+    assert await listed(first, "dead.q") == dead[40:]

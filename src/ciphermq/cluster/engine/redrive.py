@@ -98,6 +98,8 @@ class Redriver:
 
         Return the number of moved messages, or the error, for each batch that was tried.
         """
+        if most is not None and most >= sum(map(_message_count, window)):
+            most = None  # the whole window may move, so no batch has to wait for a count
         started: list[asyncio.Task[int]] = []
         for message in window:
             task = asyncio.create_task(self._redrive_one(queue, message, most, check))
@@ -178,3 +180,9 @@ class Redriver:
         # The publisher keeps each sender's order. No client's name contains a NUL character.
         sender = f"\x00redrive {key}"
         await self._publisher.publish(sealed, properties, exchange="", key=key, sender=sender)
+
+
+def _message_count(message: DeliveredMessage) -> int:
+    """Return how many messages are left in a batch, or 0 for another program's message."""
+    state = messages.read(message.header.properties)
+    return bitmap.decode(state.live, state.messages).bit_count() if state else 0
