@@ -12,10 +12,11 @@ from ciphermq._common.clock import now_ms
 from ciphermq.cluster.catalog.topology import PostgresTopology
 from ciphermq.cluster.engine import RabbitEngine
 from ciphermq.cluster.move.contents import count_messages, is_empty
+from ciphermq.cluster.move.incoming import IncomingQueues
 from ciphermq.cluster.move.outgoing import ClusterQueues
 from ciphermq.cluster.move.to_cluster import MoveToCluster
 from ciphermq.cluster.move.to_journal import MoveToJournal
-from ciphermq.errors import ConflictingDuplicate, PreconditionFailed, Unavailable
+from ciphermq.errors import ConflictingDuplicate, PreconditionFailed, ResourceLimit, Unavailable
 from ciphermq.protocol.topology import Binding, ExchangeSpec, ExchangeType, QueueSpec
 from ciphermq.server.broker.queues import QueueEntry
 from ciphermq.server.engine.embedded import EmbeddedEngine
@@ -341,3 +342,27 @@ async def test_an_update_and_the_reasons_of_dead_letters_move_along(moves: Moves
         assert [(each.live, each.dead.detail) for each in dead] == [
             (1 << index, str(index)) for index in range(20)
         ]
+
+
+async def test_a_batch_that_cannot_move_is_reported_as_a_loss_even_after_a_stop(
+    moves: Moves, topology: PostgresTopology, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def too_large(*_: object) -> None:
+        raise ResourceLimit("the batch is too large")
+
+    async def database_down() -> None:
+        raise Unavailable("the database is down")
+
+    async with moves.filled() as engine:
+        await engine.declare_queue(QueueSpec("q"))
+        await publish(engine, batch(count=3))
+    monkeypatch.setattr(IncomingQueues, "put", too_large)
+    with monkeypatch.context() as patch:
+        patch.setattr(topology.losses, "add", database_down)
+        async with moves.moving():
+            await until_async(lambda: "the database is down" in moves.note.reason)
+    assert moves.note.step is MoveStep.MOVING
+    assert not await topology.losses.last()
+    async with moves.moving():
+        assert (await moves.done()).kept == {"q": 3}
+    assert await topology.losses.last()

@@ -312,6 +312,8 @@ class MoveToCluster:
             # The cluster has the journal's store id, but lacks some of its messages. Report that as
             # a loss, so that Outboxes send those messages again.
             await self._until_done(lambda: available(self._target.shared_losses.add()))
+            if self._stopping:
+                return  # the loss may not be on record, so the next start must finish the move
         else:
             await in_thread(removal.remove, self._journal)
         self.on_emptied()
