@@ -256,3 +256,26 @@ def test_a_lock_error_names_wal(is_services, orm, service, report):
     ):
         orm.execute(db, "PRAGMA busy_timeout = 10").fetchall()
         service.send(db, "job", to="billing")
+
+
+@pytest.mark.parametrize("has_long_read", [False, True])
+def test_a_handler_that_outgrows_sqlites_cache_fails_no_view(
+    has_long_read, orm, service, file, broker, report
+):
+    broker.connect_sync("billing").update_queue("billing", max_tries=1)
+    viewed = []
+
+    @service.handler(senders="billing")
+    def job(what: str, db):
+        if has_long_read:
+            begin_reading(report)
+        orm.execute(db, "INSERT INTO copies VALUES (zeroblob(4000000))")
+        viewed.append(run(file, "SELECT count(*) FROM copies"))
+        report.rollback()
+
+    broker.run(service, database=orm.database)
+    with service.transaction() as db:
+        service.send(db, "large", to="billing")
+    broker.wait_until_idle()
+    assert viewed == [[0]]
+    assert run(file, "SELECT count(*) FROM copies") == [1]

@@ -36,7 +36,7 @@ from ciphermq.service.sqlite.claims import SqliteClaims
 from ciphermq.service.sqlite.file_identity import FileIdentity
 from ciphermq.service.sqlite.handler_queue import HandlerQueue
 from ciphermq.service.sqlite.locked_inbox import LockedInbox
-from ciphermq.service.sqlite.rollback_journal import note_wal_remedy
+from ciphermq.service.sqlite.rollback_journal import note_wal_remedy, without_cache_spill
 from ciphermq.service.sqlite.writers import WriterQueue
 
 T = TypeVar("T")
@@ -198,7 +198,11 @@ class SqliteDatabase(ServiceDatabase):
         commit keeps all new readers out. SQLite lets them in again only after a rollback. So the
         commit gives up early, which counts as an outage, and not as an attempt.
         """
-        with ExitStack() as until_committed, inbox.transaction_for(work) as db:
+        with (
+            without_cache_spill(inbox.durable_store) if lacks_wal else nullcontext(),
+            ExitStack() as until_committed,
+            inbox.transaction_for(work) as db,
+        ):
             if not lacks_wal:
                 yield db
                 return

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import re
 import sqlite3
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Final
 
 from ciphermq.client import sqlite_locks, sqlite_wal
 from ciphermq.client.database import failures
-from ciphermq.client.sqlite import path_of
+from ciphermq.client.sqlite import SqliteStore, path_of
 
 _WRITES_NOTHING: Final = re.compile(r"[\s(]*(select|with|savepoint|release|rollback)\b", re.I)
 """Matches the statements that can write only in ways that `total_changes` counts."""
@@ -61,6 +62,25 @@ def _is_empty(journal: Path) -> bool:
         return not journal.stat().st_size
     except FileNotFoundError:
         return True
+
+
+@contextmanager
+def without_cache_spill(store: SqliteStore) -> Iterator[None]:
+    """Keep the changes of a transaction that begins in the block in memory until its commit.
+
+    When the changes outgrow SQLite's cache (2 MB by default), SQLite writes them to the file early,
+    and keeps all new readers out from then on. Beside a long read, it also waits for the lock again
+    at every further page, so the handler would time out.
+    """
+    connection = store.connection
+    ((spills,),) = store.ask("PRAGMA cache_spill")
+    store.run("PRAGMA cache_spill = OFF")
+    try:
+        yield
+    finally:
+        if spills:
+            with suppress(sqlite3.Error):  # the block has closed the connection
+                connection.execute("PRAGMA cache_spill = ON")
 
 
 def note_wal_remedy(error: BaseException, raw: sqlite3.Connection) -> None:
