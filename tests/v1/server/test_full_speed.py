@@ -9,6 +9,7 @@ from collections import Counter
 from collections.abc import AsyncIterator
 from contextlib import closing, suppress
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -24,12 +25,12 @@ from ciphermq.v1.programs.peer import V1Peer, dialect_of
 from ciphermq.v1.programs.sender import V1Sender
 from ciphermq.v1.protocol.codec import decode_command, encode_reply
 from ciphermq.v1.server import skipped
-from support.v1_certificates import make_certificates
-from support.v1_clients import Binding, Lines, Place, Receiver, encode, open_message
-from support.v1_little_server import LittleServer
-from support.v1_rig import V1Rig
-from support.v1_server import receiving
+from support.queues.v1_clients import Binding, Lines, Place, Receiver, encode, open_message
 from support.waiting import until_async
+from v1.helpers.v1_certificates import make_certificates
+from v1.helpers.v1_little_server import LittleServer
+from v1.helpers.v1_rig import V1Rig
+from v1.helpers.v1_server import receiving
 
 PRIVATE = bytes(range(32))
 PUBLIC = encode(bindings.crypto_scalarmult_base(PRIVATE))
@@ -115,7 +116,7 @@ async def rig(v1_rig: V1Rig) -> V1Rig:
 
 @pytest.fixture
 def pauses(monkeypatch: pytest.MonkeyPatch) -> list[float]:
-    """Record the sender's pauses, and skip them."""
+    """Record the sender's pauses, and skip them. Only these pauses advance its clock."""
     recorded: list[float] = []
 
     class WithoutPauses:
@@ -125,6 +126,7 @@ def pauses(monkeypatch: pytest.MonkeyPatch) -> list[float]:
             recorded.append(seconds)
 
     monkeypatch.setattr(module, "asyncio", WithoutPauses())
+    monkeypatch.setattr(module, "time", SimpleNamespace(monotonic=lambda: sum(recorded)))
     return recorded
 
 
@@ -214,11 +216,54 @@ async def test_a_full_queue_loses_no_line_while_its_receiver_drains_it(
     assert run.sealed_past_a_refusal == 0
 
 
-async def test_a_queue_that_stays_full_costs_two_pauses_for_each_window(
+@pytest.mark.parametrize("capacity", [30, 200])
+@pytest.mark.parametrize("outage", [3.5, 5.0, 6.2])
+async def test_a_queue_that_is_full_for_a_while_costs_no_more_lines_than_with_pauses(
+    rig: V1Rig, tmp_path: Path, pauses: list[float], capacity: int, outage: float
+) -> None:
+    engine = rig.broker.server.context.engine
+
+    async def lines_given_up(**sections: Any) -> int:
+        await engine.declare_queue(QueueSpec(name="q", max_messages=capacity))
+        await engine.purge("q")
+        pauses.clear()
+        run = Run(rig.place("alice"), tmp_path, **sections)
+        with suppress(Unfinished):
+            await run.send(numbered(400))
+        return len(run.program.failed)
+
+    async def empty_the_queue_after_the_outage(seconds: float) -> None:
+        pauses.append(seconds)
+        if sum(pauses) >= outage:
+            await engine.purge("q")
+
+    module.asyncio.sleep = empty_the_queue_after_the_outage
+    assert await lines_given_up(**OWN_SECTION) <= await lines_given_up()
+
+
+async def test_after_a_refusal_no_command_can_overtake_another(
+    rig: V1Rig, tmp_path: Path, pauses: list[float]
+) -> None:
+    engine = rig.broker.server.context.engine
+    await engine.declare_queue(QueueSpec(name="q", max_messages=30))
+    run = Run(rig.place("alice"), tmp_path, **OWN_SECTION)
+
+    async def empty_the_queue(_seconds: float) -> None:
+        await engine.purge("q")
+        if run.events["encrypted"] < 300:
+            run.most_in_flight = 0
+
+    module.asyncio.sleep = empty_the_queue
+    await run.send(numbered(400))
+    assert run.most_in_flight == 10  # the messages of one command
+
+
+async def test_a_queue_that_stays_full_ends_the_run_about_as_soon_as_with_pauses(
     rig: V1Rig, tmp_path: Path, pauses: list[float]
 ) -> None:
     await rig.broker.server.context.engine.declare_queue(QueueSpec(name="q", max_messages=30))
     run = Run(rig.place("alice"), tmp_path, **OWN_SECTION)
     with pytest.raises(Unfinished, match="270 of 300"):
         await run.send(numbered(300))
-    assert (len(pauses), run.sealed_past_a_refusal) == (4, 0)
+    assert 6 < sum(pauses) < 7
+    assert run.sealed_past_a_refusal == 0

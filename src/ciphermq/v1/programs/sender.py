@@ -9,12 +9,14 @@ Sample messages go at the pace that the file sets or implies. If the file leaves
 user's own text goes at *full speed*: without pauses, and with many messages in flight if the server
 can take them. At that speed a queue can fill up, and new messages would take each free place from
 the refused ones. So after a failed attempt the sender sends nothing new, and retries the waiting
-messages one at a time, oldest first.
+messages one at a time, oldest first. The speed must not cost messages either, so a message is not
+given up before a sender with pauses would have given it up.
 """
 
 from __future__ import annotations
 
 import asyncio
+import math
 import secrets
 import time
 import uuid
@@ -51,6 +53,8 @@ _UNAVAILABLE: Final = (ConnectFailed, ConnectionLost, WaitTimeout)
 _FOR_MESSAGE: Final = " for message "
 _FULL_SPEED_WINDOW: Final = 200
 """Messages in flight at full speed. They share the server's writes to its disk."""
+_PACED_RATE: Final = 90
+"""Messages a second that a sender of 1.4.0 reaches with its pauses, rounded down."""
 
 
 @dataclass(slots=True)
@@ -64,8 +68,8 @@ class V1OutgoingMessage:
     group: int
     """The number of the command that carries the message. In 1.4.0, several messages share one
     command."""
-    position: int = 0
-    """The message's place in the order of the first attempts."""
+    retry_until: float = 0.0
+    """The earliest time to give up the message at full speed. A later message has a later time."""
     attempts: int = 0
     due: float = 0.0
     """When the message may be retried, on the monotonic clock."""
@@ -100,7 +104,9 @@ class V1Sender:
         self._full_speed = False
         self._server_pipelines = False
         self._failing_keys: set[str] = set()
-        """The routing keys whose latest retry was given up at full speed."""
+        """The routing keys that have had no ACK since one of their messages was given up."""
+        self._retry_until = 0.0
+        """The `retry_until` of the newest message."""
         self._sealing: dict[str, bytes] = {}
         self._new: Iterator[list[V1OutgoingMessage]] = iter(())
         self._retries: deque[V1OutgoingMessage] = deque()
@@ -297,14 +303,26 @@ class V1Sender:
         """Group the messages into commands: one message each, or up to the batch size in 1.4.0."""
         most = self._batch_size
         group: list[V1OutgoingMessage] = []
-        for position, message in enumerate(outgoing):
-            message.position = position
+        for message in outgoing:
             if group and (len(group) == most or message.routing_key != group[0].routing_key):
                 yield self._numbered(group)
                 group = []
             group.append(message)
         if group:
             yield self._numbered(group)
+
+    def _with_retry_times(
+        self, outgoing: Iterator[V1OutgoingMessage]
+    ) -> Iterator[V1OutgoingMessage]:
+        """Give each message the time at which a sender with pauses would make its last attempt."""
+        pauses = sum(map(_backoff, range(1, self._pace.max_retries)))
+        # Each of that sender's attempts can also wait for the pause after a batch.
+        pauses += self._pace.max_retries * self._pace.batch_delay_ms / 1000
+        self._retry_until = max(self._retry_until, time.monotonic() + pauses)
+        for message in outgoing:
+            self._retry_until = max(self._retry_until, time.monotonic()) + 1 / _PACED_RATE
+            message.retry_until = self._retry_until
+            yield message
 
     def _numbered(self, group: list[V1OutgoingMessage]) -> list[V1OutgoingMessage]:
         self._groups += 1
@@ -316,6 +334,8 @@ class V1Sender:
 
     async def _send_all(self, outgoing: Iterator[V1OutgoingMessage]) -> None:
         """Send these messages until each one is acknowledged or has failed."""
+        if self._full_speed:
+            outgoing = self._with_retry_times(outgoing)
         self._new = self._groups_of(outgoing)
         while not await self._send_over_one_connection():
             pass
@@ -369,7 +389,6 @@ class V1Sender:
             return [] if self._in_flight else await self._oldest_retry()
         if self._full_speed and self._is_retry_in_flight():
             return []
-        self._failing_keys.clear()
         now = time.monotonic()
         if self._retries and self._retries[0].due <= now:
             return self._numbered([self._retries.popleft()])
@@ -386,11 +405,12 @@ class V1Sender:
 
     async def _oldest_retry(self) -> list[V1OutgoingMessage]:
         """Wait until the oldest waiting message may be retried, and return it as a group."""
-        message = min(self._retries, key=lambda each: each.position)
-        # A queue that stays full refuses a whole window of messages. They have all waited through
-        # the pauses of the first one, so they don't pause again.
-        if message.routing_key not in self._failing_keys:
-            await asyncio.sleep(max(0.0, message.due - time.monotonic()))
+        message = min(self._retries, key=lambda each: each.retry_until)
+        due = message.due
+        if message.routing_key in self._failing_keys:
+            # The queue stays full. With whole pauses for each message, a file would take hours.
+            due = min(due, message.retry_until)
+        await asyncio.sleep(max(0.0, due - time.monotonic()))
         self._retries.remove(message)
         return self._numbered([message])
 
@@ -425,6 +445,10 @@ class V1Sender:
                 message_id=message.message_id,
             )
             return
+        if self._full_speed:
+            # A queue that was full is likely to fill up again. Each time, the commands in flight
+            # could overtake the refused one.
+            self._window = 1
         said = show_reply(reply)
         for message in self._refused_by(reply):
             del self._in_flight[message.message_id]
@@ -466,8 +490,14 @@ class V1Sender:
         message.attempts += 1
         fields = {"message_id": message.message_id, "reason": why, "tries": message.attempts}
         attempts = f"{message.attempts}/{self._pace.max_retries}"
-        if message.attempts < self._pace.max_retries:
-            message.due = time.monotonic() + _backoff(message.attempts) if pause else 0.0
+        now = time.monotonic()
+        has_attempts = message.attempts < self._pace.max_retries
+        if has_attempts or now < message.retry_until:
+            if has_attempts:
+                message.due = now + _backoff(message.attempts) if pause else 0.0
+            else:
+                message.due = now + _backoff(self._pace.max_retries - 1)
+                attempts = f"retrying for another {math.ceil(message.retry_until - now)} s"
             self._retries.append(message)
             self._say(
                 "retry", f"No ACK for message {message.message_id} ({attempts}): {why}", **fields
