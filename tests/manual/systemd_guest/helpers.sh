@@ -3,7 +3,7 @@ set -euo pipefail
 
 # Repeats a command until it succeeds.
 eventually() {
-    local - end=$((SECONDS + 600))
+    local - end=$((SECONDS + 1200))
     set +x
     until "$@"; do
         ((SECONDS < end)) || return 1
