@@ -412,7 +412,11 @@ def test_retry_says_why_it_cannot_run_a_delayed_job_or_one_with_a_key(jobs):
     paused, delayed = jobs.send(1) + jobs.send(2, delay=HOUR)
     jobs.wait_for_pause()
     jobs.wait_for(delayed, "sent")
-    assert "delay" in jobs.command("retry", delayed, status=1).err
+    refusal = jobs.command("retry", delayed, status=1).err
+    assert "delay" in refusal
+    assert "outbox failed" not in refusal
+    jobs.command("cancel", delayed)
+    assert "cancelled already" in jobs.command("cancel", delayed, status=1).err
     assert "restart" in jobs.command("retry", paused, status=1).err
     jobs.stop()
     jobs.action = succeed

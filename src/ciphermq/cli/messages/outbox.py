@@ -394,6 +394,8 @@ def retry(
     if (left := len(asked) - count) > 0:
         for line in reasons:
             print(line, file=sys.stderr)
+        if len(reasons) == len(asked):  # each id has its own reason, so no general hint applies
+            raise Unfinished(f"{counted(left, 'message')} can't be retried now")
         problem = _not_retried(left, database)
         if to is not None:
             problem += f". --to leaves out a copy that {to} shares with other receivers"
@@ -563,7 +565,8 @@ def _not_found(count: int, to: str | None) -> str:
     whose = "" if to is None else f" to {to}"
     return (
         f"the outbox has nothing to cancel for {counted(count, 'id')}{whose}: a message leaves it "
-        "with its receipt or, if it asks for none, as soon as the broker has it"
+        "with its receipt or, if it asks for none, as soon as the broker has it. "
+        "It may also have been cancelled already"
     )
 
 
