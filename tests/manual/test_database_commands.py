@@ -5,8 +5,10 @@ from __future__ import annotations
 import os
 import re
 import shutil
+import sqlite3
 import subprocess
-from contextlib import contextmanager
+import threading
+from contextlib import closing, contextmanager
 
 import pytest
 from sqlalchemy import NullPool, create_engine, inspect, text
@@ -15,7 +17,7 @@ from ciphermq import Service
 from ciphermq.testing import TemporaryBroker
 from support.sql.databases import Database
 from support.sql.postgres import required_binaries
-from support.user.pages import blocks, commands, section
+from support.user.pages import blocks, section
 
 pytestmark = pytest.mark.extended
 with_sqlite = pytest.mark.skipif(
@@ -60,7 +62,7 @@ def having_billed(engine, item):
 
 @with_sqlite
 def test_a_backup_in_wal_mode_is_complete_and_the_file_can_be_switched_back(tmp_path):
-    switch, back_up = commands("services/transactions", "WAL mode and backups")
+    switch, back_up = blocks("services/transactions", "console", "WAL mode and backups")
     (switch_back,) = re.findall(r"`(sqlite3 .*DELETE.*?)`", section("operations/upgrading"))
     engine = engine_for(f"sqlite:///{tmp_path}/app.db")
     shell(switch, tmp_path)
@@ -72,6 +74,42 @@ def test_a_backup_in_wal_mode_is_complete_and_the_file_can_be_switched_back(tmp_
     with having_billed(engine, "pen"):
         assert column(engine, "PRAGMA journal_mode") == ["delete"]
     assert column(engine) == ["book", "pen"]
+
+
+def sqlite_steps(page, heading):
+    return blocks(f"services/{page}", "console", heading)[-1]
+
+
+@with_sqlite
+@pytest.mark.parametrize(
+    ("page", "heading", "copy"),
+    [
+        ("transactions", "WAL mode and backups", "backup.db"),
+        ("workers", "Make a staging copy", "staging.db"),
+    ],
+)
+def test_a_copy_is_private_and_replaces_the_previous_one(page, heading, copy, tmp_path):
+    with closing(sqlite3.connect(tmp_path / "app.db", isolation_level=None)) as db:
+        db.execute("CREATE TABLE invoices (item text)")
+        for item in ("book", "pen"):
+            db.execute("INSERT INTO invoices VALUES (?)", [item])
+            shell(f"umask 022\n{sqlite_steps(page, heading)}", tmp_path)
+    assert column(engine_for(f"sqlite:///{tmp_path / copy}")) == ["book", "pen"]
+    assert (tmp_path / copy).stat().st_mode & 0o777 == 0o600
+
+
+@with_sqlite
+@pytest.mark.parametrize("lock", ["IMMEDIATE", "EXCLUSIVE"])
+def test_a_removal_waits_for_the_running_application(lock, tmp_path):
+    with closing(sqlite3.connect(tmp_path / "app.db", check_same_thread=False)) as db:
+        db.executescript(f"CREATE TABLE ciphermq_outbox (id); BEGIN {lock}")
+        view = threading.Timer(0.5, db.commit)
+        view.start()
+        try:
+            shell(sqlite_steps("workers", "Remove CipherMQ from an application"), tmp_path)
+        finally:
+            view.join()
+        assert db.execute("SELECT name FROM sqlite_master").fetchall() == []
 
 
 @pytest.mark.parametrize("program", ["psql", pytest.param("sqlite3", marks=with_sqlite)])
