@@ -64,6 +64,16 @@ def test_the_sender_stops_at_a_line_that_it_cannot_send(
     assert received(deployment, "1.5", 2) == ["first", "first"]
 
 
+def test_the_advice_for_utf_16_names_no_option_that_the_sender_lacks(
+    deployment: ClassicDeployment, capsys: Capture
+) -> None:
+    start_receiver(deployment, "1.5")
+    assert send(deployment, "1.5", "hello\n".encode("utf-16")) == 2
+    advice = capsys.readouterr().err
+    assert "iconv -f UTF-16 -t UTF-8" in advice
+    assert "--whole" not in advice
+
+
 def test_an_empty_file_or_a_count_sends_no_samples(
     deployment: ClassicDeployment, capsys: Capture
 ) -> None:

@@ -92,7 +92,7 @@ def _warn_of_wide_encoding(beginning: bytes) -> None:
     if not encoding.startswith("UTF-8"):
         print(
             f"ciphermq: warning: the input is {encoding} text, so lines would end within a "
-            f"character: send it --whole, or as UTF-8 (iconv -f {encoding} -t UTF-8)",
+            f"character: send it as UTF-8 (iconv -f {encoding} -t UTF-8)",
             file=sys.stderr,
         )
 
