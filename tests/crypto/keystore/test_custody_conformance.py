@@ -22,7 +22,7 @@ from ciphermq.crypto.keystore.signatures import FileSigner
 from ciphermq.crypto.pki import profiles
 from ciphermq.errors import CertificateError, WrapRefused
 from ciphermq.protocol.suites import SESSION_KEY_SIZE, Suite
-from support.security.softhsm import make_softhsm, require
+from support.security.softhsm import PIN, make_softhsm, require
 
 INFO = b"a batch, a receiver, a key"
 SESSION_KEY = bytes(range(SESSION_KEY_SIZE))
@@ -129,8 +129,16 @@ def test_a_keyring_finds_an_opener_by_its_key_id(opener: Opener) -> None:
     assert keyring.find(opener.key_id) is opener
 
 
-def test_an_opener_shows_its_key_id_and_whether_it_blocks(opener: Opener, custody: str) -> None:
-    assert opener.key_id.hex() in repr(opener)
+def test_a_printed_opener_shows_its_key_id_and_no_secret(opener: Opener) -> None:
+    """The whole text is compared, because a key or a PIN could appear in any encoding."""
+    shown = f"P256 private key {opener.key_id.hex()}"
+    if isinstance(opener, TokenOpener):
+        assert PIN not in str(opener.token.address)
+        shown += f", {opener.object_id.hex()} on {opener.token.address}"
+    assert repr(opener) == str(opener) == f"<{shown}>"
+
+
+def test_only_an_opener_on_a_token_blocks(opener: Opener, custody: str) -> None:
     assert opener.blocking is (custody == "pkcs11")
 
 

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import ipaddress
-import ssl
 import stat
+import subprocess
 from pathlib import Path
 
 import pytest
@@ -411,13 +411,26 @@ def test_a_lost_crl_is_not_replaced_by_one_that_forgets(authority: Authority) ->
         authority.issue_crl(now_ms=NOW_MS)
 
 
-def test_openssl_loads_the_ca_and_its_crl_with_strict_flags(authority: Authority) -> None:
-    """With the strictest checks that OpenSSL has, as newer Pythons use by default."""
-    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    context.verify_flags |= ssl.VERIFY_X509_STRICT | ssl.VERIFY_CRL_CHECK_LEAF
-    context.load_verify_locations(authority.path / "ca.crt")
-    context.load_verify_locations(authority.path / "crl.pem")
-    assert context.cert_store_stats() == {"x509": 1, "crl": 1, "x509_ca": 1}
+@pytest.mark.parametrize("purpose", ["sslclient", "sslserver"])
+def test_strict_openssl_accepts_a_certificate_until_it_is_revoked(
+    authority: Authority, purpose: str
+) -> None:
+    """Newer Pythons use OpenSSL's strict checks by default."""
+    if purpose == "sslclient":
+        made = authority.issue_client("alice", public_key(), now_ms=NOW_MS)
+    else:
+        made = authority.issue_server(["localhost"], public_key(), now_ms=NOW_MS)
+    pem = made.public_bytes(serialization.Encoding.PEM)
+    words = ["openssl", "verify", "-x509_strict", "-purpose", purpose, "-CAfile", "ca.crt"]
+    words += ["-crl_check", "-CRLfile", "crl.pem", "-attime", str(NOW_MS // 1000 + 60)]
+
+    def verify() -> bytes:
+        done = subprocess.run(words, input=pem, cwd=authority.path, capture_output=True)
+        return done.stdout + done.stderr
+
+    assert b"stdin: OK" in verify()
+    authority.issue_crl(now_ms=NOW_MS, revoke=[made.serial_number])
+    assert b"certificate revoked" in verify()
 
 
 def test_extensions_are_those_that_strict_verifiers_ask_for(authority: Authority) -> None:
