@@ -110,6 +110,9 @@ def _silent_peers(resend_after: float) -> Operation[Rows]:
 
     While a destination returns no receipts, the relay resends only that message. The second column
     is true if the latest resend is very recent, or if the broker has not confirmed it yet.
+
+    That column is also true while the message waits to be resent (`again_ms <= 1`). Its row then no
+    longer shows whether the receiver has answered the previous copy with a pause notice.
     """
     queued = yield from paused_rows.read_queued_ms()
     oldest = (
@@ -119,7 +122,8 @@ def _silent_peers(resend_after: float) -> Operation[Rows]:
     # With a very short `resend_after`, the latest resend would always be too recent.
     recent_ms = clock.now_ms() - int(min(_ANSWER_TIME, 8 * resend_after) * 1000)
     rows = yield Sql(
-        "SELECT DISTINCT receivers, (SELECT sent_ms > $1::bigint OR sent_ms >="  # noqa: S608
+        "SELECT DISTINCT receivers,"  # noqa: S608
+        " (SELECT again_ms <= 1 OR sent_ms > $1::bigint OR sent_ms >="
         f" (SELECT min(sealed_ms) FROM ciphermq_outbox_sealed WHERE route = r.id) {oldest})"
         f" FROM ciphermq_outbox_route r WHERE (SELECT attempts {oldest}) > 1",
         recent_ms,
