@@ -315,6 +315,18 @@ async def in_its_thread(stack, work):
     return await (work if stack.is_async else asyncio.to_thread(stack.call, work))
 
 
+async def test_each_stack_uses_the_driver_that_it_names(stack, place):
+    async def check():
+        async with stack.inside(service.transaction()) as db:
+            await stack.check_driver(db)
+
+    async with AsyncExitStack() as exits:
+        exits.enter_context(InlineBroker())
+        service = Service("billing", database=await stack.database(place, exits))
+        await exits.enter_async_context(service.lifespan())
+        await in_its_thread(stack, check())
+
+
 def programs_with(*words):
     """The listed programs that have one of these words in a step, and close no connection."""
     found = (it for it in listed_programs() if any(word in str(it).lower() for word in words))

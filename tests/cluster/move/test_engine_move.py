@@ -349,6 +349,9 @@ async def move_with_kills(
         server.configure("rabbitmq")
     server.start_interrupted(signal.SIGKILL, delays[0], source)
     await server.logs("ciphermq ready on")
+    if source:
+        async with server.client("admin") as admin:
+            assert (await admin.status())["server"]["version"] != ciphermq.__version__
     async with server.client("bob") as bob, server.client("alice") as alice:
         await bob.register_key()
         traffic = Traffic(alice, bob, directory)

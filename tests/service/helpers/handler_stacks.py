@@ -30,6 +30,7 @@ STACKS = (
     *("engine sqlite", "session sqlite", "session sqlite flask", "django sqlite"),
     *("session sqlite wal", "django sqlite wal"),
 )
+DRIVERS = {"sqlite": "sqlite3", "psycopg2": "psycopg2", "asyncpg": "asyncpg"}
 
 
 async def result_of(value):
@@ -38,6 +39,8 @@ async def result_of(value):
 
 class Stack:
     def __init__(self, name):
+        # An unknown name, such as "pool psycopg2", would silently give another stack.
+        assert name in STACKS, name
         self.words = name.split()
         self.kind = self.words[0]
         self.is_async = "async" in self.words
@@ -51,7 +54,7 @@ class Stack:
             return where
         if "wal" in self.words:
             with closing(sqlite3.connect(where)) as db:
-                db.execute("PRAGMA journal_mode = WAL")
+                assert db.execute("PRAGMA journal_mode = WAL").fetchall() == [("wal",)]
         if "pgbouncer" in self.words:
             pooler = pgbouncer(where.server, "transaction", "default_pool_size = 3")
             return url_of(where.name, stack.enter_context(pooler))
@@ -129,6 +132,14 @@ class Stack:
             pooled = await db.get_raw_connection() if self.is_async else db.connection
             return pooled.driver_connection
         return db.connection if self.kind == "django" else db
+
+    async def check_driver(self, db):
+        """Assert that `db` uses this stack's driver."""
+        expected = "asyncpg" if self.kind == "url" and self.is_async else "psycopg"
+        for word in self.words:
+            expected = DRIVERS.get(word, expected)
+        classes = type(await self.raw(db)).__mro__
+        assert expected in {each.__module__.partition(".")[0] for each in classes}, classes
 
     async def execute_raw(self, raw, sql):
         await result_of((raw if hasattr(raw, "execute") else raw.cursor()).execute(sql))

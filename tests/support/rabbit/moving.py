@@ -23,6 +23,7 @@ from ciphermq.proxy.migration.arguments import SOURCE_VARIABLE, TARGET_VARIABLE
 from ciphermq.proxy.migration.main import DONE
 from support.rabbit.proxy import Proxy
 from support.rabbit.rabbitmq import Node, Vhost
+from support.released import environment
 
 CTL = Path(sys.executable).with_name("ciphermq-proxy-ctl")
 
@@ -102,7 +103,7 @@ class Site:
             program = [sys.executable, "-m", main.__name__, socket]
         return await asyncio.create_subprocess_exec(
             *(*program, *self._arguments(words)),
-            env=os.environ | self._passwords | ({} if code is None else {"PYTHONPATH": str(code)}),
+            env=(os.environ if code is None else environment(code)) | self._passwords,
             stdout=PIPE,
             stderr=PIPE,
             start_new_session=True,

@@ -20,6 +20,7 @@ from ciphermq.proxy.ctl import JSON, STATUS
 from ciphermq.proxy.ctl import quote as word
 from ciphermq.testing.processes import free_port
 from support.rabbit.rabbitmq import Node, wait_until
+from support.released import environment
 
 # prctl(PR_SET_PDEATHSIG, SIGKILL), then become the proxy; its workers end with it.
 _LAUNCH = """\
@@ -59,7 +60,7 @@ class Proxy:
                 stdout=output,
                 stderr=subprocess.STDOUT,
                 start_new_session=True,
-                env=os.environ if code is None else os.environ | {"PYTHONPATH": str(code)},
+                env=os.environ if code is None else environment(code),
             )
 
     def __enter__(self) -> Self:
