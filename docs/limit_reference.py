@@ -3,7 +3,7 @@
 A limit is a public, annotated number at the top level of a module, followed by a docstring that
 gives its reason. Every such number in a `limits.py` is a limit. In other modules its name must
 match `LIMIT_NAME`, or its line end with ``# limit``. That leaves out protocol constants such as
-reply codes.
+reply codes. The page prints only the limits that `PRINTED` names.
 
 A limit is a duration in seconds if it is a float or a multiple of `DAY`, and a size in bytes if it
 is a multiple of `KIB` or `MIB`. Any other duration or size must be listed in `OTHER_DURATIONS` or
