@@ -194,6 +194,34 @@ def test_the_units_users_get_what_root_has_left_from_its_trials(top, capsys, mon
         assert {path.owner() for path in top.glob(pattern)} == {owner}, pattern
 
 
+@as_root
+@pytest.mark.parametrize("owner", ["root", "nobody"])
+@pytest.mark.parametrize(
+    "statement",
+    [
+        "CREATE TABLE ciphermq_outbox (id)",
+        "CREATE TABLE django_migrations AS SELECT 'ciphermq' AS app, '0001_initial' AS name",
+    ],
+)
+def test_a_service_gets_its_database_with_all_lock_files(top, capsys, owner, statement):
+    with closing(sqlite3.connect("db.sqlite3")) as db:
+        db.execute(statement)
+    for suffix in ("relay", "claims", "handlers"):
+        Path(f"db.sqlite3.{suffix}").touch(0o600)
+    shutil.chown(".", "nobody")
+    shutil.chown("db.sqlite3", owner)
+    assert install(top, "billing", "nobody") == 0
+    give_files(capsys)
+    assert {path.owner() for path in Path().glob("db.*")} == {"nobody"}
+
+
+@pytest.mark.parametrize("program", ["billing", BROKER])
+def test_a_unit_restarts_a_program_that_sighup_has_ended(top, program):
+    assert install(top, program) == 0
+    (text,) = map(units.read, top.glob("*.service"))
+    assert units.setting(text, "RestartForceExitStatus") == "SIGHUP"
+
+
 def test_a_shared_log_directory_keeps_its_owner(top, capsys, monkeypatch):
     monkeypatch.setenv("CIPHERMQ_LOGGING__DIRECTORY", str(top))
     assert install(top, BROKER, "daemon") == 0

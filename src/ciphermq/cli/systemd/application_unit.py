@@ -43,6 +43,8 @@ EnvironmentFile=-/etc/default/{name}
 {secret}ExecStart={command}
 SyslogIdentifier={name}
 Restart=on-failure
+# SIGHUP ends the service, and systemd counts that as a clean exit.
+RestartForceExitStatus=SIGHUP
 RestartSec=2
 # Status 2 needs a person: a wrong setting, or a PIN that a token refused. Restarting would try
 # that PIN until the token locks.
@@ -62,9 +64,14 @@ ReadWritePaths={writable}
 WantedBy=multi-user.target
 """
 
-_DATABASE_SUFFIXES: Final = ("", "-wal", "-shm", "-journal", ".lock", ".relay")
+_SQLITE_SUFFIXES: Final = ("", "-wal", "-shm", "-journal")
+_LOCK_SUFFIXES: Final = (".lock", ".relay", ".claims", ".handlers")
+_SERVICE_MARK: Final = re.compile(rb"ciphermq(_|0001_initial)")
+"""The start of a table's name, or Django's record of our first migration. On SQLite, Django's
+`migrate` leaves only that record, because the service creates its tables itself.
+"""
 _SCHEMA_BYTES: Final = 16 * MIB
-"""How much of a SQLite file is searched for the names of CipherMQ's tables."""
+"""How much of a SQLite file is searched for `_SERVICE_MARK`."""
 
 
 def make_unit(
@@ -198,26 +205,32 @@ def _foreign_keys(own: IdentityDirectory, user: str) -> list[Path]:
 def _databases_left_by_root() -> list[str]:
     """Return the names of services' SQLite files in the current directory that belong to root.
 
-    Root creates such files when it tries a service by hand, and no other user can open them.
+    Root creates such files when it tries a service by hand, and no other user can open them. If
+    the database already belonged to the directory's owner, root has still created its lock files.
     """
-    roots = {file.name for file in Path().iterdir() if _is_roots_file(file)}
+    roots = _files_of(0)
+    files = roots | _files_of(Path().stat().st_uid)
     found = []
-    for name in sorted(roots):
+    for name in sorted(files):
         if _head(name, 16) != b"SQLite format 3\0":
             continue
-        parts = sorted(roots & {name + end for end in _DATABASE_SUFFIXES})
+        parts = files & {name + end for end in (*_SQLITE_SUFFIXES, *_LOCK_SUFFIXES)}
         # Search the bytes, because opening the database would create further files.
-        if any(b"ciphermq_" in _head(part, _SCHEMA_BYTES) for part in parts):
-            found += parts
+        if any(_SERVICE_MARK.search(_head(part, _SCHEMA_BYTES)) for part in parts):
+            found += sorted(parts & roots)
     return found
 
 
-def _is_roots_file(file: Path) -> bool:
+def _files_of(uid: int) -> set[str]:
+    return {file.name for file in Path().iterdir() if _is_file_of(uid, file)}
+
+
+def _is_file_of(uid: int, file: Path) -> bool:
     try:
         status = file.lstat()
     except OSError:
         return False
-    return stat.S_ISREG(status.st_mode) and status.st_uid == 0 and status.st_nlink == 1
+    return stat.S_ISREG(status.st_mode) and status.st_uid == uid and status.st_nlink == 1
 
 
 def _head(name: str, size: int) -> bytes:
