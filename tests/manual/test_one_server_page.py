@@ -129,6 +129,17 @@ def test_the_page_has_eight_commands_and_begins_with_the_installation() -> None:
     assert f":{venv}/bin" in programs(PAGE, "sh", "Install")[0]
 
 
+def test_the_backup_of_a_database_that_is_elsewhere_fails(server: Server) -> None:
+    make_directory, *later = commands(PAGE, "Back up")
+    server.do(make_directory)
+    copies = [command for command in later if command.startswith("sqlite3")]
+    assert copies
+    for command in copies:
+        with pytest.raises(subprocess.CalledProcessError):
+            server.do(command)
+    assert not list(server.root.rglob("*.db"))
+
+
 @pytest.mark.extended
 def test_orders_are_billed_after_the_installation_a_deploy_and_a_restore(server: Server) -> None:
     assert shutil.which("systemd-analyze"), "systemd is missing: tests/services installs it"
