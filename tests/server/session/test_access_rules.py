@@ -199,6 +199,21 @@ async def test_a_reload_names_the_changed_sections_that_need_a_restart(
     assert re.search("sections=.*limits", caplog.text)
 
 
+@pytest.mark.needs("cluster")
+async def test_a_reload_advises_a_move_if_the_engine_has_changed(
+    live: Rig, own: Deployment, caplog: pytest.LogCaptureFixture
+) -> None:
+    cluster = (
+        '\n[database]\nhost = "127.0.0.1"\npassword = "secret"\n'
+        '[engine]\nkind = "rabbitmq"\naddresses = ["127.0.0.1:1"]\npassword = "secret"\n'
+    )
+    own.config.write_text(own.config.read_text().replace("\n[engine]\n", cluster) + RULES)
+    assert load_server_settings(own.config).engine.kind == "rabbitmq"
+    await until(live, "access_reloads", 1)
+    assert "ciphermq engine move" in caplog.text
+    assert "restart the broker" not in caplog.text
+
+
 @pytest.mark.parametrize("half", ["", "[server]\n", "[access]\n"])
 async def test_only_a_requested_reload_drops_the_whole_section(live, own, caplog, half):
     alice, bob = await live.client("alice"), await live.client("bob")

@@ -89,6 +89,7 @@ class AccessReloader(Reloader):
         self._access = access
         self._connected = connected
         self._settings = settings
+        self._running_engine = settings.engine.kind
         self._settle_unasked = max(_SETTLE, min(_SETTLE_UNASKED, settings.tls.reload_seconds))
         self._path = path
         self._seen: Stamp | None = None
@@ -163,7 +164,13 @@ class AccessReloader(Reloader):
             for name in sections()
             if name != _SECTION and getattr(new, name) != getattr(before, name)
         ]
-        if others:
+        if others and new.engine.kind != self._running_engine:
+            # A restart would not move the queues to the new engine.
+            _log.warning(
+                "run `ciphermq engine move` to apply the changes in these sections",
+                sections=", ".join(others),
+            )
+        elif others:
             _log.warning(
                 "restart the broker to apply the changes in these sections",
                 sections=", ".join(others),
