@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from ciphermq.cli.broker.dead_letters import note_on_counts
 from ciphermq.cli.main import run
 from cli.live import broker, deployment, receive, send
 from cli.stored import run_json
@@ -148,6 +149,8 @@ def test_dead_letters_are_listed_and_redriven(tmp_path: Path, capsys: Capture) -
     status, (row,) = run_json(capsys, "dead")
     assert (status, row["name"], row["messages_ready"]) == (0, "dead.jobs", 2)
     assert printed(capsys, "dead")[1][:2] == ["jobs", "2"]
+    assert not note_on_counts([row])
+    assert "there may be more" in note_on_counts([row | {"bytes": 0}])  # as a cluster lists it
     rows = run_json(capsys, "dead", "list", "jobs")[1]
     assert {(row["dead"]["queue"], row["dead"]["reason"]) for row in rows} == {("jobs", "tries")}
     assert "at" in rows[0]["dead"]

@@ -98,6 +98,18 @@ def list_dead(
             for row in rows
         ),
     )
+    print_note(note_on_counts(rows))
+
+
+def note_on_counts(queues: list[dict[str, Any]]) -> str:
+    """Return a note if the listed `queues` may hold more dead letters than their counts say."""
+    # RabbitMQ tells a server only how many batches wait, so those batches have no bytes.
+    if any(queue["batches"] and not queue["bytes"] for queue in queues):
+        return (
+            "a cluster counts each batch as one dead letter, so there may be more: "
+            "`ciphermq dead list QUEUE --all` lists them"
+        )
+    return ""
 
 
 @dead.command()
