@@ -32,7 +32,7 @@ MODULES = {
         "ciphermq.client.outbox.outcomes.MessageState",
         "ciphermq.client.outbox.status.OutboxStatus",
         "ciphermq.client.outbox.jobs.JobSummary",
-        "ciphermq.client.outbox.jobs.Job",
+        "ciphermq.client.outbox.jobs.JobStatus",
         "ciphermq.client.outbox.recovery.lost_messages.ResentMessages",
         "ciphermq.client.outbox.proofs.DeliveryProof",
         "ciphermq.client.inbox.pending.Rejected",
@@ -107,7 +107,7 @@ TOPICS = (
             "Relay",
             "OutboxStatus",
             "JobSummary",
-            "Job",
+            "JobStatus",
             "MessageState",
             "FailedMessages",
             "ResentMessages",
@@ -162,7 +162,7 @@ NOT_CONSTRUCTED = {
     "Batch", "Client", "FailedMessages", "Groups", "HashTable", "Message", "MessageGap", "Peer",
     "ReceivedAmqp", "Receiver", "Rejected", "Relay", "SealedMessage", "Sender", "TableReader",
     "V1Peers", "DeliveryProof", "MessageState", "OutboxStatus", "ResentMessages",
-    "JobSummary", "Job", "SentMessage",
+    "JobSummary", "JobStatus", "SentMessage",
 }  # fmt: skip
 """Classes whose objects a program only gets, so that their constructors are not public."""
 

@@ -83,7 +83,7 @@ class FailedCall(NamedTuple):
         return None if isinstance(self.error, RollBack | CallCancelled) else self.error
 
 
-class Verdict(NamedTuple):
+class FailureVerdict(NamedTuple):
     """What becomes of a message after its own failure."""
 
     settlement: Settlement
@@ -135,15 +135,15 @@ def verdict(
     earlier_failures: int,
     policy: RetryPolicy,
     pause_after: Callable[[int], float] | None = None,
-) -> Verdict:
+) -> FailureVerdict:
     """Decide on a message's own failure. `pause_after` is the handler's `backoff`, if any."""
     if request.action is not Disposition.NACK:
-        return Verdict(request, uses_attempt=False)
+        return FailureVerdict(request, uses_attempt=False)
     failures = earlier_failures + 1
     decision = policy.after(failures, request.delay)
     if isinstance(decision, Reject):
-        return Verdict(settlements.reject(decision.reason), uses_attempt=True)
+        return FailureVerdict(settlements.reject(decision.reason), uses_attempt=True)
     pause = decision.delay
     if pause_after is not None and request.delay is None:
         pause = pause_after(failures)
-    return Verdict(settlements.release(pause), uses_attempt=True)
+    return FailureVerdict(settlements.release(pause), uses_attempt=True)

@@ -8,7 +8,7 @@ from typing import Any, Final
 from ciphermq.cli.common.output import print_table
 from ciphermq.client.outbox import jobs, outcomes
 from ciphermq.client.outbox.base import OutboxBase, store_of
-from ciphermq.client.outbox.jobs import Job, JobSummary, Obstacle
+from ciphermq.client.outbox.jobs import JobStatus, JobSummary, Obstacle
 from ciphermq.crypto.pki import dates
 
 _NOT_OWN: Final = (
@@ -54,6 +54,6 @@ def print_jobs(summary: JobSummary | None) -> None:
         print_table(("id", "from", "queue", "attempts", "next attempt"), map(_row, summary.first))
 
 
-def _row(job: Job) -> tuple[Any, ...]:
+def _row(job: JobStatus) -> tuple[Any, ...]:
     due = "running" if job.due_ms is None else dates.to_text(job.due_ms)
     return job.message_id, job.sender, job.queue, job.attempts, due

@@ -43,7 +43,7 @@ FIND_WRITABLE_ATTEMPTS: Final = _find_table(ATTEMPTS, "SELECT", "INSERT", "UPDAT
 # --- showing ------------------------------------------------------------------------------------
 
 
-class Job(msgspec.Struct, frozen=True):
+class JobStatus(msgspec.Struct, frozen=True):
     """A message that a service is handling, or that waits for its next attempt.
 
     Attributes:
@@ -75,7 +75,7 @@ class JobSummary(msgspec.Struct, frozen=True):
 
     running: int
     paused: int
-    first: list[Job]
+    first: list[JobStatus]
 
 
 def read_summary(now_ms: int) -> Operation[JobSummary | None]:
@@ -88,14 +88,14 @@ def read_summary(now_ms: int) -> Operation[JobSummary | None]:
     return JobSummary(len(running), len(paused), running[:_LISTED] + paused[:_LISTED])
 
 
-def read_jobs(now_ms: int) -> Operation[list[Job] | None]:
+def read_jobs(now_ms: int) -> Operation[list[JobStatus] | None]:
     """Return the running jobs and then the paused ones, or None if no service uses the database.
 
     A first attempt in a transaction is missing, because it writes nothing before its commit.
     """
     if not (yield Sql(FIND_ATTEMPTS)):
         return None
-    found: dict[str, Job] = {}
+    found: dict[str, JobStatus] = {}
     if (yield Sql(FIND_CLAIMS)):
         claims = yield Sql(f"SELECT message FROM {CLAIMS} WHERE expires_ms > $1::bigint", now_ms)
         found = {name: _job(name, AttemptRow(unfinished=1)) for (name,) in claims}
@@ -112,11 +112,11 @@ def read_jobs(now_ms: int) -> Operation[list[Job] | None]:
     return sorted(found.values(), key=lambda job: (job.due_ms or 0, job.message_id))
 
 
-def _job(name: str, row: AttemptRow) -> Job:
+def _job(name: str, row: AttemptRow) -> JobStatus:
     queue, sender, message_id = name.rsplit(" ", 2)
     due_ms = row.at_ms if row.is_waiting else None
     has_key = attempt_rows.KEYED in row.flags
-    return Job(message_id, queue, sender, row.failures + row.unfinished, due_ms, has_key)
+    return JobStatus(message_id, queue, sender, row.failures + row.unfinished, due_ms, has_key)
 
 
 # --- running and cancelling ---------------------------------------------------------------------
@@ -281,7 +281,9 @@ def obstacles(
     return found
 
 
-def _obstacle(job: Job | None, sent: list[_SentRow], own: OwnJobs, now_ms: int) -> Obstacle | None:
+def _obstacle(
+    job: JobStatus | None, sent: list[_SentRow], own: OwnJobs, now_ms: int
+) -> Obstacle | None:
     if not sent:
         return None if job is None else Obstacle.NOT_IN_OUTBOX
     if not any(row.route in own.queues for row in sent):
