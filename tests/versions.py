@@ -155,6 +155,8 @@ def run(name: str, interpreter: str, words: list[str], *, quietly: bool = False)
     """Run pytest in that environment; its status."""
     locks = ("build", "lowest") if name == "lowest" else ("build", "run", "dev")
     python = environment(name, interpreter, locks)
+    banner = subprocess.check_output([python, "--version"], text=True)
+    assert name == "lowest" or f" {name}." in banner, banner
     cache = ("-o", f"cache_dir={python.parent.parent}/pytest")
     output = subprocess.PIPE if quietly else None
     command = [python, "-m", "pytest", *cache, *words]
@@ -182,7 +184,9 @@ def run_on_postgres(*words: str) -> int:
             prefix = Path(directory, "postgres")
             create = ["micromamba", "create", "--yes", "--quiet", "--channel", "conda-forge"]
             subprocess.run([*create, "--prefix", prefix, f"postgresql={version}"], check=True)
-            subprocess.run([prefix / "bin" / "postgres", "--version"], check=True)
+            banner = subprocess.check_output([prefix / "bin" / "postgres", "--version"], text=True)
+            assert f" {version}." in banner, banner
+            print(banner, end="", flush=True)
             variables = {**os.environ, "TESTED_POSTGRES": str(prefix)}
             with subprocess.Popen(command, cwd=ROOT, text=True, env=variables) as process:
                 _wait(process)

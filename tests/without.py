@@ -33,6 +33,8 @@ def main(names: str = "", *words: str) -> int:
         sys.exit(f"Name 'all', or some of these with commas between them: {' '.join(BUILDS_ON)}")
     with tempfile.TemporaryDirectory(prefix="ciphermq-without-") as source:
         environment = copy_without(extensions, Path(source))
+        where = [sys.executable, "-c", "import ciphermq; print(ciphermq.__file__)"]
+        assert subprocess.check_output(where, env=environment, text=True).startswith(source)
         return subprocess.call([sys.executable, "-m", "pytest", *words], env=environment)
 
 
