@@ -192,7 +192,7 @@ throughout `DEDUP_WINDOW`.
 MAX_TRIES: Final = 20
 """Default number of delivery attempts.
 
-With back-off the attempts take about ten minutes, enough to restart a service that the receiver
+With back-off the attempts take about 14 minutes, enough to restart a service that the receiver
 needs.
 """
 
