@@ -261,6 +261,9 @@ class GapWatch:
             # have got the stream's first messages.
             return 0
         said_ms, counts = numbering.began_ms(stream), self._counts
+        # We can't see a lead that is shorter than the batch's journey to the broker. A stream that
+        # began within such a lead before this receiver started looks newer than the receiver, so
+        # messages that a predecessor without this Inbox has handled can be reported as missing.
         lead_ms = max(said_ms, origin.created_ms) - sealed_ms
         if lead_ms > _CLOCK_NOISE_MS and (counts.consumed_ms or not counts.untouched):
             # The sender's clock is ahead. `lead_ms` underestimates by how much, because the batch

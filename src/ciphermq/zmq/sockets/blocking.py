@@ -6,6 +6,9 @@ millisecond, the background thread (see `background`) sends them. That thread al
 while the application is busy.
 
 Any thread may use a socket at any time; see `lock`.
+
+A `zmq.Poller` can't wait for these sockets: the data that ZeroMQ reports may belong to a handshake,
+or may have been read and decrypted already.
 """
 
 from __future__ import annotations
