@@ -47,7 +47,7 @@ def test_delivery_counts_survive_a_restart_and_back_off_does_not() -> None:
     rig.queue(max_tries=3)
     rig.publish(count=2)
     for _ in range(2):
-        (held,) = rig.fetch(Connection())
+        *_, held = rig.fetch(Connection(), messages=2)  # a retry comes behind the ready message
         rig.nack(held, 1)
         rig.broker.release(held.owner, rig.now)
         rig.advance(10)
