@@ -3,10 +3,6 @@
 The client can't verify any of this. The broker counts a *switch* each time that a queue delivers to
 a different consumer than the last time. A receiver that is alone on its queue causes one switch on
 each connection, with its first delivery. So any further switches reveal other consumers.
-
-A receiver that is killed between its first delivery and its next check for gaps has not stored its
-own switch. The next receiver mistakes it for another consumer. Without `whole_stream=True`, losses
-from before that next receiver's start then go unreported.
 """
 
 from __future__ import annotations
