@@ -193,6 +193,30 @@ def test_a_forked_child_keeps_no_transaction_on_the_applications_connection(
         until(lambda: not database.rows(writers), "the handler's transaction has ended")
 
 
+CHILD_QUERIES = """
+import multiprocessing
+from sqlalchemy import text
+
+@service.handler(senders="shop")
+def report(order: dict, db):
+    child = multiprocessing.get_context("fork").Process(target=db.scalar, args=[text("SELECT 1")])
+    child.start()
+    child.join()
+    print(f"status {child.exitcode}, answer {db.scalar(text('SELECT 2'))}: finished", flush=True)
+"""
+
+
+def test_a_forked_child_can_use_the_applications_connection_while_the_worker_lives(
+    tmp_path, broker, shop, database, monkeypatch
+):
+    monkeypatch.setenv("DATABASE", database.url)
+    engine = FORKS_WITH_ENGINE.format(driver="psycopg", sessions="sessionmaker(create_engine(url))")
+    with started(broker, tmp_path, HEAD + engine + CHILD_QUERIES) as worker:
+        worker.wait_for("the service is ready")
+        place(shop, 1)
+        assert "status 0, answer 2" in worker.wait_for(": finished")
+
+
 @pytest.mark.parametrize(
     "name", [each for each in STACKS if "sqlite" not in each and "url" not in each]
 )
@@ -201,7 +225,7 @@ async def test_a_call_finds_the_socket_of_each_kind_of_pool(
 ):
     found = []
     monkeypatch.setattr(
-        BorrowedConnection, "keep_from_children", lambda self: found.append(self.descriptor())
+        BorrowedConnection, "keep_from_orphans", lambda self: found.append(self.descriptor())
     )
     stack = Stack(name)
     service = Service("billing", database="unused.db", identity=broker.identity("billing"))

@@ -4,20 +4,31 @@ A child has a copy of each descriptor, and can outlive its parent, as the idle c
 pool does after a kill. While the copy is open, the file stays locked, the port stays bound, and the
 database keeps the session with its locks. So at the fork, each copy in the child is replaced by a
 socket whose other end is closed.
+
+A connection from the application's own pool is replaced only after the parent has ended, because
+the application may use that connection in the child.
 """
 
 from __future__ import annotations
 
+import _thread
 import os
 import socket
 import threading
 from collections.abc import Callable
 from contextlib import suppress
+from typing import Final
 from weakref import WeakSet
+
+_PARENT_POLL: Final = 0.5
+"""Seconds between a child's checks of whether its parent has ended."""
 
 _sockets: WeakSet[socket.socket] = WeakSet()
 _descriptors: dict[int, os.stat_result] = {}
 """The descriptors to replace, each with the file or socket that it stood for when it was added."""
+_shared: dict[int, os.stat_result] = {}
+"""Like `_descriptors`, but a child may use these for as long as its parent lives."""
+_pid = os.getpid()
 _no_fork = threading.RLock()
 
 
@@ -28,11 +39,20 @@ def keep_from_children(sock: socket.socket) -> None:
 
 def keep_descriptor_from_children(descriptor: int) -> None:
     """Do what `keep_from_children` does, for a socket that another library owns and closes."""
+    _remember(descriptor, _descriptors)
+
+
+def keep_descriptor_from_orphans(descriptor: int) -> None:
+    """Disconnect a socket in every child forked from now on, but only once this process ends."""
+    _remember(descriptor, _shared)
+
+
+def _remember(descriptor: int, descriptors: dict[int, os.stat_result]) -> None:
     # The inode shows at the fork whether the number has been reused for something else. Some
     # systems give sockets no inode, and there we must leave the descriptor alone.
     with suppress(OSError):
         if (status := os.fstat(descriptor)).st_ino:
-            _descriptors[descriptor] = status
+            descriptors[descriptor] = status
 
 
 def open_lock(open_file: Callable[[], int]) -> int:
@@ -53,14 +73,40 @@ def close_lock(descriptor: int) -> None:
 
 
 def _after_fork_in_child() -> None:
+    global _pid
     _no_fork.release()
+    # The parent may have ended already, so `os.getppid` can't tell us its id.
+    parent, _pid = _pid, os.getpid()
     inherited = [sock.fileno() for sock in list(_sockets) if sock.fileno() >= 0]
-    for descriptor, status in list(_descriptors.items()):
-        with suppress(OSError):
-            if os.path.samestat(status, os.fstat(descriptor)):
-                inherited.append(descriptor)
+    inherited += _still_open(_descriptors)
+    shared = _still_open(_shared)
     _sockets.clear()
     _descriptors.clear()
+    _shared.clear()
+    _disconnect(inherited)
+    if shared:
+        _descriptors.update(shared)  # a grandchild would not notice the end of `parent`
+        # Monitoring agents wrap `threading.Thread`, and their fork hooks may not have run yet.
+        _thread.start_new_thread(_disconnect_when_orphaned, (parent, shared))
+
+
+def _disconnect_when_orphaned(parent: int, shared: dict[int, os.stat_result]) -> None:
+    while os.getppid() == parent:
+        threading.Event().wait(_PARENT_POLL)
+    _disconnect(list(_still_open(shared)))
+
+
+def _still_open(descriptors: dict[int, os.stat_result]) -> dict[int, os.stat_result]:
+    """Return the descriptors that have been neither closed nor reused for something else."""
+    found = {}
+    for descriptor, status in list(descriptors.items()):
+        with suppress(OSError):
+            if os.path.samestat(status, os.fstat(descriptor)):
+                found[descriptor] = status
+    return found
+
+
+def _disconnect(inherited: list[int]) -> None:
     if not inherited:
         return
     ours, theirs = socket.socketpair()

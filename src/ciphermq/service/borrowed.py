@@ -67,14 +67,14 @@ class BorrowedConnection:
             raw = private_attributes.asyncpg_socket(raw)
         return raw.fileno() if hasattr(raw, "fileno") else None
 
-    def keep_from_children(self) -> None:
-        """Disconnect this connection in every child forked from now on.
+    def keep_from_orphans(self) -> None:
+        """Disconnect this connection in every child forked from now on, once the worker has ended.
 
         A handler's transaction locks its message's row in the Inbox. If the worker is killed, a
         child's copy of the socket would keep that transaction open, and block every retry.
         """
         if (descriptor := self.descriptor()) is not None:
-            forking.keep_descriptor_from_children(descriptor)
+            forking.keep_descriptor_from_orphans(descriptor)
 
     def check_driver(self) -> None:
         """Raise `InboxError` if we can't hook this version of the database driver. The hooks are

@@ -265,7 +265,7 @@ class PostgresDatabase(ServiceDatabase):
                     progress.has_begun = True
                     self._read_only_since = None
                     if self._pool.is_applications:
-                        borrowed.keep_from_children()
+                        borrowed.keep_from_orphans()
                     if is_shared:
                         shared = PostgresSharedTransaction(borrowed, self._settings, self.enclosing)
                         borrowed.perform(shared.begin(), prepare=not self._pool.is_applications)
@@ -309,7 +309,7 @@ class PostgresDatabase(ServiceDatabase):
                             progress.has_begun = True
                             self._read_only_since = None
                             if self._pool.is_applications:
-                                borrowed.keep_from_children()
+                                borrowed.keep_from_orphans()
                             # If the block fails, tasks that the handler has started may still use
                             # the connection. So it is discarded unless the block succeeds.
                             borrowed.must_discard = True
