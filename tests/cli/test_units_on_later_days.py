@@ -215,6 +215,32 @@ def test_a_service_gets_its_database_with_all_lock_files(top, capsys, owner, sta
     assert {path.owner() for path in Path().glob("db.*")} == {"nobody"}
 
 
+@as_root
+@pytest.mark.parametrize("owner", ["root", "nobody"])
+def test_root_keeps_a_secret_that_is_named_like_a_databases_file(top, capsys, owner):
+    with closing(sqlite3.connect("app.db")) as db:
+        db.execute("CREATE TABLE ciphermq_outbox (id)")
+    for suffix in ("-wal", "-shm", "-journal", ".lock", ".relay", ".claims", ".handlers"):
+        Path(f"app.db{suffix}").write_text("PASSWORD=secret\n")
+    shutil.chown(".", "nobody")
+    shutil.chown("app.db", owner)
+    assert install(top, "billing", "nobody") == 0
+    give_files(capsys)
+    assert {path.owner() for path in Path().glob("app.db?*")} == {"root"}
+
+
+@as_root
+def test_root_keeps_another_database_although_the_users_file_names_our_tables(top, capsys):
+    with closing(sqlite3.connect("unrelated.db")) as db:
+        db.execute("CREATE TABLE secrets (text)")
+    Path("unrelated.db-journal").write_bytes(bytes(8) + b"ciphermq_outbox")
+    for name in (".", "unrelated.db-journal"):
+        shutil.chown(name, "nobody")
+    assert install(top, "billing", "nobody") == 0
+    give_files(capsys)
+    assert Path("unrelated.db").owner() == "root"
+
+
 @pytest.mark.parametrize("program", ["billing", BROKER])
 def test_a_unit_restarts_a_program_that_sighup_has_ended(top, program):
     assert install(top, program) == 0

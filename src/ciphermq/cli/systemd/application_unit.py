@@ -64,8 +64,20 @@ ReadWritePaths={writable}
 WantedBy=multi-user.target
 """
 
-_SQLITE_SUFFIXES: Final = ("", "-wal", "-shm", "-journal")
-_LOCK_SUFFIXES: Final = (".lock", ".relay", ".claims", ".handlers")
+_BEGINNINGS: Final = {
+    "": rb"SQLite format 3\0",
+    "-wal": rb"\Z|\x37\x7f\x06[\x82\x83]",
+    "-shm": rb"\Z|\0{3}|\x18\xe2\x2d|\0\x2d\xe2",
+    "-journal": rb"\Z|\0{8}|\xd9\xd5\x05\xf9",
+    ".relay": rb"\Z|\d+ (\S+ )?\(",
+    ".lock": rb"\Z",
+    ".claims": rb"\Z",
+    ".handlers": rb"\Z",
+}
+"""The suffix of each file of a database, with a pattern for how that file begins: with a magic
+number of SQLite, with the relay's note, or with nothing. The name alone proves nothing, because the
+directory's owner can give any name to one of root's secret files there.
+"""
 _SERVICE_MARK: Final = re.compile(rb"ciphermq(_|0001_initial)")
 """The start of a table's name, or Django's record of our first migration. On SQLite, Django's
 `migrate` leaves only that record, because the service creates its tables itself.
@@ -212,13 +224,19 @@ def _databases_left_by_root() -> list[str]:
     files = roots | _files_of(Path().stat().st_uid)
     found = []
     for name in sorted(files):
-        if _head(name, 16) != b"SQLite format 3\0":
+        if not _begins_as(name, ""):
             continue
-        parts = files & {name + end for end in (*_SQLITE_SUFFIXES, *_LOCK_SUFFIXES)}
+        parts = {name + end for end in _BEGINNINGS if name + end in files and _begins_as(name, end)}
+        # The user could plant the mark in a file of its own, in order to get root's database.
+        trusted = parts & roots if name in roots else parts
         # Search the bytes, because opening the database would create further files.
-        if any(_SERVICE_MARK.search(_head(part, _SCHEMA_BYTES)) for part in parts):
+        if any(_SERVICE_MARK.search(_head(part, _SCHEMA_BYTES)) for part in trusted):
             found += sorted(parts & roots)
     return found
+
+
+def _begins_as(database: str, suffix: str) -> bool:
+    return re.match(_BEGINNINGS[suffix], _head(database + suffix, 100)) is not None
 
 
 def _files_of(uid: int) -> set[str]:
