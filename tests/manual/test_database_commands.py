@@ -99,6 +99,14 @@ def test_a_copy_is_private_and_replaces_the_previous_one(page, heading, copy, tm
 
 
 @with_sqlite
+def test_a_backup_of_a_missing_database_fails_and_keeps_the_previous_backup(tmp_path):
+    (tmp_path / "backup.db").write_text("yesterday")
+    with pytest.raises(subprocess.CalledProcessError):
+        shell(sqlite_steps("transactions", "WAL mode and backups"), tmp_path)
+    assert (tmp_path / "backup.db").read_text() == "yesterday"
+
+
+@with_sqlite
 @pytest.mark.parametrize("lock", ["IMMEDIATE", "EXCLUSIVE"])
 def test_a_removal_waits_for_the_running_application(lock, tmp_path):
     with closing(sqlite3.connect(tmp_path / "app.db", check_same_thread=False)) as db:
