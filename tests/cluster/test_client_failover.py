@@ -1,4 +1,4 @@
-"""Clients leave a server that is cut off from RabbitMQ or from PostgreSQL."""
+"""Clients leave a server that is cut off, and workers gather at one server to share its jobs."""
 
 from __future__ import annotations
 
@@ -11,8 +11,11 @@ from typing import NamedTuple
 
 import pytest
 
+from ciphermq import Service
 from ciphermq.client import Client, connect
 from ciphermq.client.connection import server_choice
+from ciphermq.client.receiving.calls import rebalancing
+from ciphermq.client.receiving.consuming.queue_evidence import QueueEvidence
 from ciphermq.cluster.catalog.topology import PostgresTopology
 from ciphermq.cluster.engine import RabbitEngine, connections
 from ciphermq.errors import WaitTimeout
@@ -320,3 +323,71 @@ async def test_an_identitys_consumers_gather_at_one_server_and_fail_over_togethe
     await all_consume_at(other, 4)
     cut(other.clients)
     await all_consume_at(best, 5)
+
+
+async def start_worker(site: Site, url: str, database: Path, finish: asyncio.Event) -> list[int]:
+    """Start a worker of bob's whose jobs wait for `finish`. Return its list of started jobs."""
+    started = []
+    identity = site.deployment.identity("bob")
+    service = Service("bob", database=database, identity=identity, url=url)
+
+    @service.handler(senders="alice", transaction=False, concurrency=2, timeout=400)
+    async def work(job: dict) -> None:
+        started.append(job["number"])
+        await finish.wait()
+
+    await site.stack.enter_async_context(service.lifespan())
+    site.stack.callback(finish.set)
+    await until_async(lambda: service.why_not_ready() is None)
+    return started
+
+
+@pytest.mark.parametrize(("batches", "size"), [(1, 30), (12, 1)])
+async def test_an_added_worker_gets_jobs_that_another_has_prefetched(
+    batches: int, size: int, site: Site, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(server_choice, "_MOVE_TIMEOUT", LONG)
+    monkeypatch.setattr(rebalancing, "_INTERVAL", 0.1)
+    site.second.clients.open = True
+    finish = asyncio.Event()
+    count = batches * size
+    busy = await start_worker(site, site.url, tmp_path / "busy.db", finish)
+    sender = (await site.join("alice")).sender("bob")
+    for first in range(0, count, size):
+        await sender.send_many([f'{{"number": {first + each}}}' for each in range(size)])
+    best = site.first if site.first.count("consumers") else site.second
+    await until_async(lambda: best.engine.queue("bob").messages_unacked == count)
+
+    added = await start_worker(site, site.url, tmp_path / "added.db", finish)
+    await until_async(lambda: len(added) == 2)
+    finish.set()
+    await until_async(lambda: len(busy + added) >= count)
+    assert sorted(busy + added) == list(range(count))
+
+
+async def test_a_worker_that_is_alone_at_its_server_keeps_its_jobs(
+    site: Site, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    answers = []
+    ask = QueueEvidence.has_other_consumers
+
+    async def record_answer(evidence: QueueEvidence) -> bool:
+        answers.append(await ask(evidence))
+        return answers[-1]
+
+    monkeypatch.setattr(QueueEvidence, "has_other_consumers", record_answer)
+    monkeypatch.setattr(rebalancing, "_INTERVAL", 0.1)
+    finish = asyncio.Event()
+    busy = await start_worker(site, site.first.clients.url, tmp_path / "busy.db", finish)
+    sender = (await site.join("alice")).sender("bob")
+    await sender.send_many([f'{{"number": {each}}}' for each in range(6)])
+    await until_async(lambda: len(busy) == 2)
+
+    site.second.clients.open = True
+    await start_worker(site, site.second.clients.url, tmp_path / "added.db", finish)
+    await until_async(lambda: site.first.engine.queue("bob").consumers > 1)
+    asked_before = len(answers)
+    await until_async(lambda: any(answers) or len(answers) > asked_before + 1)
+    assert not any(answers)
+    finish.set()
+    await until_async(lambda: len(busy) == 6)

@@ -134,12 +134,19 @@ class QueueEvidence:
                 self.max_tries = max(_number(row, "max_tries"), 0) or limits.MAX_TRIES
 
     async def has_other_consumers(self) -> bool:
-        """Ask the broker whether the queue has other consumers. Return False without an answer, and
-        on a cluster, whose counts are not exact.
+        """Ask the broker whether the queue has other consumers. Return False without an answer.
+
+        On a cluster, only the consumers at this receiver's server count.
         """
-        if (consumer := self._live_consumer()) is None or not self.exact:
+        if (consumer := self._live_consumer()) is None:
             return False
-        return _number(await _queue_row(consumer.connection, self.queue), "consumers") > 1
+        has_others = _number(await _queue_row(consumer.connection, self.queue), "consumers") > 1
+        if self.exact or not has_others:
+            return has_others
+        # A cluster's count includes the consumers of lost RabbitMQ nodes, and consumers at other
+        # servers, which can't share a batch with us. A server's list has only its own consumers.
+        rows = await _list(consumer.connection, "consumers", self.queue)
+        return sum(row.get("queue") == self.queue for row in rows) > 1
 
     async def look(self) -> QueueLook | None:
         """Ask the broker whether the queue is empty, and whether its messages expire.
@@ -168,16 +175,20 @@ class QueueEvidence:
         return QueueLook(empty and (self.exact or not others), _number(row, "ttl_ms") > 0)
 
 
-async def _queue_row(connection: BrokerConnection, queue: str) -> dict[str, Any]:
+async def _list(connection: BrokerConnection, what: str, queue: str) -> list[dict[str, Any]]:
     try:
         async with asyncio.timeout(_TIMEOUT):
-            rows = await connection.request(frames.List, what="queues", prefix=queue, exact=True)
+            rows = await connection.request(frames.List, what=what, prefix=queue, exact=True)
     except (CipherMQError, TimeoutError):
-        return {}
+        return []
+    return [row for row in rows if isinstance(row, dict)] if isinstance(rows, list) else []
+
+
+async def _queue_row(connection: BrokerConnection, queue: str) -> dict[str, Any]:
+    rows = await _list(connection, "queues", queue)
     # An older broker ignores `exact`, and lists all queues with this prefix in order. So ours is
     # the first.
-    row = rows[0] if isinstance(rows, list) and rows else None
-    return row if isinstance(row, dict) and row.get("name") == queue else {}
+    return rows[0] if rows and rows[0].get("name") == queue else {}
 
 
 def _number(row: dict[str, Any], name: str) -> int:
