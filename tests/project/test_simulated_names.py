@@ -44,6 +44,7 @@ RULES = (
             "client/receiving/calls/watchdog.py",  # likewise
             # Not simulated:
             "_common/debugger.py",  # a debugger stops real threads only
+            "_common/forking.py",  # its thread runs only in a forked child
             "client/sync/",
             "crypto/keystore/pkcs11/",
             "server/logs.py",
