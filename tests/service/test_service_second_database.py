@@ -42,6 +42,9 @@ def copy_of(where, request):
     if isinstance(where, str):
         database = request.getfixturevalue("database")
         server, name = Database(database.server, "postgres"), f"{database.name}_copy"
+        # A template must have no sessions, and the fixture keeps one from earlier tests.
+        ending = "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE datname = %s"
+        server.rows(ending, database.name)
         server.execute(f"CREATE DATABASE {name} TEMPLATE {database.name}")
         request.addfinalizer(lambda: server.execute(f"DROP DATABASE {name} WITH (FORCE)"))
         return Database(database.server, name).url
