@@ -24,7 +24,7 @@ from support.user.systemd import USER
 as_root = pytest.mark.skipif(os.geteuid() != 0, reason="only root can give files away")
 
 BILLING = 'import ciphermq\nservice = ciphermq.Service("billing", database="billing.db")\n'
-BROKER = "broker --config {top}/home/server/config.toml"
+BROKER = "broker --config {top}/deployment/server/config.toml"
 PROXY = "proxy --config {top}/proxy/proxy.toml"
 PROGRAMS = ["billing", BROKER, pytest.param(PROXY, marks=pytest.mark.needs("proxy"))]
 
@@ -35,11 +35,11 @@ def top(monkeypatch):
     with tempfile.TemporaryDirectory(dir="/tmp") as name:
         top = Path(name).resolve()
         top.chmod(0o755)
-        make_deployment(top, ["billing", "shop"], port=free_port()).home.rename(top / "home")
+        make_deployment(top, ["billing", "shop"], port=free_port()).home.rename(top / "deployment")
         (top / "releases/1/app").mkdir(parents=True)
         (top / "releases/1/app/billing.py").write_text(BILLING)
         monkeypatch.chdir(top / "releases/1/app")
-        monkeypatch.setenv("CIPHERMQ_HOME", str(top / "home"))
+        monkeypatch.setenv("CIPHERMQ_HOME", str(top / "deployment"))
         monkeypatch.setenv("XDG_CONFIG_HOME", str(top / "config"))
         yield top
 
@@ -59,26 +59,28 @@ def give_files(capsys):
             subprocess.run(shlex.split(step), check=True)
 
 
-@pytest.mark.parametrize("storage", ["", "home", "home/ca", "home/identities", "home/admin"])
+@pytest.mark.parametrize(
+    "storage", ["", "deployment", "deployment/ca", "deployment/identities", "deployment/admin"]
+)
 def test_the_broker_gets_no_directory_with_other_keys(top, capsys, monkeypatch, storage):
     monkeypatch.setenv("CIPHERMQ_STORAGE__DIRECTORY", str(top / storage))
     assert install(top, BROKER) == 2
     said = capsys.readouterr()
-    assert f"keys in {top}/home/" in said.err
+    assert f"keys in {top}/deployment/" in said.err
     assert not said.out
     assert not list(top.glob("*.service"))
     assert run(["config", "check"]) == 0
-    assert f"keys in {top}/home/" in capsys.readouterr().err
+    assert f"keys in {top}/deployment/" in capsys.readouterr().err
 
 
 def test_a_configuration_beside_the_ca_is_refused(top, capsys):
-    (top / "home/config.toml").touch()
-    assert install(top, "broker --config {top}/home/config.toml") == 2
-    assert f"keys in {top}/home/" in capsys.readouterr().err
+    (top / "deployment/config.toml").touch()
+    assert install(top, "broker --config {top}/deployment/config.toml") == 2
+    assert f"keys in {top}/deployment/" in capsys.readouterr().err
 
 
 def test_the_broker_gets_a_ca_key_only_if_its_configuration_allows_that(top, monkeypatch):
-    shutil.copy(top / "home/ca/ca.key", top / "home/server")
+    shutil.copy(top / "deployment/ca/ca.key", top / "deployment/server")
     assert install(top, BROKER) == 2
     monkeypatch.setenv("CIPHERMQ_TLS__ALLOW_AUTHORITY_KEY", "true")
     assert install(top, BROKER) == 0
@@ -167,7 +169,7 @@ def test_a_repeated_installation_replaces_the_running_process(top, capsys, progr
 @pytest.mark.parametrize("end", [CommandProcess.stop, CommandProcess.kill])
 def test_the_units_users_get_what_root_has_left_from_its_trials(top, capsys, monkeypatch, end):
     subprocess.run(["chown", "-R", "nobody", "."], check=True)
-    variables = {"CIPHERMQ_HOME": f"{top}/home", "CIPHERMQ_LOGGING__DIRECTORY": f"{top}/logs"}
+    variables = {"CIPHERMQ_HOME": f"{top}/deployment", "CIPHERMQ_LOGGING__DIRECTORY": f"{top}/logs"}
     trials = [
         CommandProcess(words[0], words, log=top / "output", environment=variables)
         for words in (["run", "billing"], ["server"])
@@ -185,11 +187,11 @@ def test_the_units_users_get_what_root_has_left_from_its_trials(top, capsys, mon
     give_files(capsys)
     for pattern, owner in {
         "logs/*": "daemon",
-        "home/server/**/*": "daemon",
-        "home/identities/billing/**/*": "nobody",
+        "deployment/server/**/*": "daemon",
+        "deployment/identities/billing/**/*": "nobody",
         "releases/1/app/billing.db*": "nobody",
         "releases/1/app/unrelated.db": "root",
-        "home/ca/*": "root",
+        "deployment/ca/*": "root",
     }.items():
         assert {path.owner() for path in top.glob(pattern)} == {owner}, pattern
 
@@ -252,5 +254,5 @@ def test_a_shared_log_directory_keeps_its_owner(top, capsys, monkeypatch):
     monkeypatch.setenv("CIPHERMQ_LOGGING__DIRECTORY", str(top))
     assert install(top, BROKER, "daemon") == 0
     said = capsys.readouterr()
-    assert f"chown -R daemon: {top}/home/server\n" in said.out
+    assert f"chown -R daemon: {top}/deployment/server\n" in said.out
     assert "logging.directory" in said.err

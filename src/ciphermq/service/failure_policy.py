@@ -26,7 +26,7 @@ class RollBack(Exception):
     """
 
 
-class CallCancelled(Requeue):
+class CallCancelled(Exception):
     """The service has cancelled an async handler with `transaction=False`."""
 
 
@@ -104,7 +104,7 @@ def cause_of(call: FailedCall) -> Cause:
     if not call.has_transaction:
         # No rollback undoes what such a handler has done, so its retries must be limited. Even a
         # deadlock or a locked database therefore uses an attempt.
-        return Cause.OTHER_OUTAGE if _is_only(error, Requeue) else Cause.MESSAGE
+        return Cause.OTHER_OUTAGE if _is_only(error, Requeue, CallCancelled) else Cause.MESSAGE
     if isinstance(error, DuplicateConflict | BatchTooOld) and not call.was_handled:
         return Cause.REFUSED
     return Cause.MESSAGE if call.requested else _cause_in_transaction(call)

@@ -239,7 +239,8 @@ def test_a_program_without_postgresql_imports_none_of_it() -> None:
     wanted = r"asyncpg|psycopg|sqlalchemy|django|ciphermq\.client\.(database\.|.*postgres)"
     found = {name for name in done.stdout.split() if re.match(wanted, name)}
     # SQLite's Outbox shares the statements that these two build.
-    assert found <= {f"ciphermq.client.database.{name}" for name in ("operations", "index_hints")}
+    for_sqlite_too = ("attempt_rows", "index_hints", "operations")
+    assert found <= {f"ciphermq.client.database.{name}" for name in for_sqlite_too}
 
 
 def test_a_session_does_not_hide_the_transaction_of_its_connection(database: Database) -> None:

@@ -146,7 +146,7 @@ class QueueEvidence:
         # A cluster's count includes the consumers of lost RabbitMQ nodes, and consumers at other
         # servers, which can't share a batch with us. A server's list has only its own consumers.
         rows = await _list(consumer.connection, "consumers", self.queue)
-        return sum(row.get("queue") == self.queue for row in rows) > 1
+        return [row.get("queue") for row in rows].count(self.queue) > 1
 
     async def look(self) -> QueueLook | None:
         """Ask the broker whether the queue is empty, and whether its messages expire.
