@@ -58,6 +58,7 @@ RULES = (
             "transport/sockets.py",
             # Not simulated:
             "_common/http/",
+            "_common/systemd.py",  # opens a socket only under systemd
             "server/peer_location.py",  # asks for a route, and sends nothing
         ),
     ),

@@ -83,7 +83,7 @@ def test_released_code_runs_instead_of_todays(each_release: Path) -> None:
 
 
 @pytest.mark.extended
-def test_a_released_command_is_not_forked_from_todays_code(each_release: Path) -> None:
+def test_a_released_command_is_not_forked_from_todays_code(release_b6: Path) -> None:
     command = [sys.executable, "-m", "ciphermq", "--version"]
-    released = subprocess.check_output(command, env=environment(each_release))
+    released = subprocess.check_output(command, env=environment(release_b6))
     assert released != subprocess.check_output(command)

@@ -15,6 +15,7 @@ from ciphermq.cli.main import run
 from ciphermq.client.identity import files
 from ciphermq.testing.processes import CommandProcess, TemporaryDeployment, free_port
 from ciphermq.version import __version__
+from support.released import RELEASES
 from support.security.self_renewal import enrolled_deployment
 
 pytestmark = pytest.mark.extended
@@ -120,8 +121,10 @@ def test_a_released_client_works_with_a_renewing_deployment(
         stage.broker()
         assert run(["ca", "renew", "--home", home]) == 0
         stage.register("bob")
-        version = stage.start("version", "--version", settings=old)
-        assert version.wait_for(r"ciphermq (\S+)\n", TIMEOUT)[1] != __version__
+        # The first two releases print the installed package's version, whichever code runs.
+        if not any(commit in str(each_release) for commit in RELEASES[:2]):
+            version = stage.start("version", "--version", settings=old)
+            assert version.wait_for(r"ciphermq (\S+)\n", TIMEOUT)[1] != __version__
         (text := tmp_path / "text").write_text("hello\n")
         sender = stage.start("sender", "send", "bob", str(text), identity="bob", settings=old)
         assert sender.wait(TIMEOUT) == 0, sender.output
