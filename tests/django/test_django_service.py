@@ -186,7 +186,7 @@ def test_the_guides_test_passes_twice_on_sqlite(project):
     Path("billing/test_again.py").write_text(TESTS)
     words = "pytest -p pytest_django.plugin -p ciphermq.testing.pytest -k an_order"
     assert "2 passed" in python(words)
-    assert [each.name for each in Path().glob("*db*")] == ["test.db.relay"]  # only the lock
+    assert {each.name for each in Path().glob("*db*")} == {"test.db.handlers", "test.db.relay"}
 
 
 def test_pytest_django_tests_a_service(project, database):

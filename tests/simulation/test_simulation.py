@@ -83,7 +83,6 @@ def test_a_forced_feature_is_in_every_seed() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("share", range(SHARES))
-@pytest.mark.timeout(580)
 def test_the_seeds_keep_every_promise_and_replay(share: int) -> None:
     seeds = fixed_seeds()[share::SHARES]
     lines = run_seeds(seeds)

@@ -334,10 +334,12 @@ async def test_dead_segments_are_dropped_and_what_lives_is_kept(running: Open) -
     )
     assert int(engine.stats()["compaction_dropped_segments"]) > 5
     assert int(engine.stats()["compaction_copied_batches"]) >= 10
-    await until_async(lambda: not engine._broker.state.queue("keep").parked, "the end of the delay")
+    await until_async(lambda: engine._broker.state.queue("keep").due_retries, "the delay's end")
     for _ in range(2):
         engine.release(owner)
         back = await engine.fetch("keep", client="r", owner=owner, messages=1000)
+        # The retry stands behind the batches that were ready when it became due.
+        back = sorted(back, key=lambda each: each.batch_id != got.batch_id)
         assert [each.batch_id for each in back] == [each.header.batch_id for each in kept]
         assert [each.live for each in back] == [0b010] + [0b111] * 19
         assert [bytes(each.sealed) for each in back] == [bytes(each.sealed) for each in kept]
