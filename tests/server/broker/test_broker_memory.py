@@ -81,6 +81,8 @@ def test_nothing_is_left_when_all_is_acked() -> None:
     try:
         round_(1)
         tracemalloc.start()
+        # Python keeps up to 2,000 freed tuples of each length, and two rounds fill those lists.
+        round_(5001)
         round_(10_001)
         before, _ = tracemalloc.get_traced_memory()
         round_(20_001)

@@ -331,10 +331,6 @@ class Queue:
         if not parked:
             self.parked.pop(entry, None)
             self.retried.pop(entry, None)
-        if not self.parked:
-            # Both are empty now, but they keep the memory of their largest size until cleared.
-            self.due_retries.clear()
-            self.long_pauses.clear()
         return over
 
     def unacked_in(self, entry: QueueEntry) -> Bitmap:
