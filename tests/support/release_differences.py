@@ -23,6 +23,9 @@ INTENDED: dict[str, list[str]] = {
         "test_a_file_with_another_name_keeps_its_mode[mounted directory-True]",
         "test_jobs_commit_durably_and_a_deferred_key_fails_only_its_own[*]",
     ],
+    "an Outbox in SQLite imports the internal `attempt_rows`, which needs no PostgreSQL": [
+        "test_a_program_without_postgresql_imports_none_of_it",
+    ],
 }
 """By reason, the names of tests, with their file if another test has the same name. `*` stands for
 any text. A release empties this list."""
