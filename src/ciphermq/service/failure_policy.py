@@ -55,7 +55,7 @@ class Cause(enum.Enum):
 
 
 class FailedCall(NamedTuple):
-    """What is known of a call that has ended with `error`."""
+    """The facts about a call that has ended with `error`."""
 
     error: Exception
     has_transaction: bool = True
@@ -71,7 +71,7 @@ class FailedCall(NamedTuple):
 
     @property
     def request(self) -> Settlement:
-        """What the call asks for its message. A late call always uses an attempt."""
+        """The settlement that the call asks for. A late call always uses an attempt."""
         requested = self.requested or settlements.nack()
         if self.is_late and requested.action is Disposition.RELEASE:
             return settlements.nack(requested.delay or None)
@@ -84,7 +84,7 @@ class FailedCall(NamedTuple):
 
 
 class FailureVerdict(NamedTuple):
-    """What becomes of a message after its own failure."""
+    """The decision on a message after its own failure."""
 
     settlement: Settlement
     """A rejection, or a release whose delay says when the next attempt is due."""

@@ -1,4 +1,4 @@
-"""What ``ciphermq outbox`` says about a service's running and paused jobs."""
+"""Prints a service's running and paused jobs for ``ciphermq outbox``."""
 
 from __future__ import annotations
 

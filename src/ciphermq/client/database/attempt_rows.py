@@ -28,7 +28,7 @@ COLUMNS: Final = "failures, unfinished, rejected, last_copy, at_ms"
 
 
 class AttemptRow(NamedTuple):
-    """What a service remembers of a message that has not succeeded at its first delivery."""
+    """A service's record of a message that has not succeeded at its first delivery."""
 
     failures: int = 0
     """How many calls have raised an error."""

@@ -1,4 +1,4 @@
-"""What all calls of a service's handlers share, with a transaction or without one."""
+"""The code that all calls of a service's handlers share, with a transaction or without one."""
 
 from __future__ import annotations
 

@@ -42,7 +42,7 @@ _log = get_logger("client")
 
 
 class CallSource(NamedTuple):
-    """What all handler calls of one receiver share."""
+    """The state that all handler calls of one receiver share."""
 
     inbox: InboxBase
     max_tries: QueueLimit
