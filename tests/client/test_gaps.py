@@ -671,6 +671,43 @@ async def test_a_restart_hides_no_loss_in_a_stream_that_no_predecessor_can_have_
     assert gaps == [[2]]
 
 
+@pytest.mark.parametrize("earlier_runs", [0, 2])
+@pytest.mark.parametrize("second", ["ack", "reject", "lost"])
+async def test_a_receiver_notices_who_took_a_message_just_before_the_brokers_restart(
+    broker: Broker, alice: Client, bob: Client, join: Join, gaps: Reports, second, earlier_runs
+) -> None:
+    async with bob.receiver(on_gap=gaps) as receiver:
+        for run in range(earlier_runs + 1):
+            if run:
+                await broker.restart()
+            await send(alice, "1")
+            await take(receiver, 1)
+            await broker.reaches("bob", 0, 0)
+
+        # The receiver stays disconnected until the restart, so that it can't look at the queue.
+        feed, has_restarted = receiver.source.feed, asyncio.Event()
+        consume_on = feed._consume_on
+
+        async def late(connection: Any) -> None:
+            await has_restarted.wait()
+            await consume_on(connection)
+
+        feed._consume_on = late
+        feed._consumers[-1].connection.close("cut")
+        other = await join("bob")
+        await send(alice, "-2" if second == "lost" else "2")
+        if second != "lost":
+            async with other.receiver(limit=1, whole_stream=False) as competitor:
+                async for message in competitor:
+                    getattr(message, second)()
+        await broker.reaches("bob", 0, 0)
+        await broker.restart()
+        await send(alice, "3")
+        has_restarted.set()
+        assert await take(receiver, 1) == ["3"]
+    assert gaps == ([[earlier_runs + 2]] if second == "lost" else [])
+
+
 @pytest.mark.parametrize("second", ["taken by another", "lost", "lost, like an answer"])
 async def test_a_receiver_notices_who_was_quicker_after_the_brokers_restart(
     broker: Broker, alice: Client, bob: Client, join: Join, gaps: Reports, second: str

@@ -105,6 +105,8 @@ class QueueInfo(msgspec.Struct, frozen=True):
     """The time at which the broker started, if messages were consumed from the queue before that
     start. Otherwise 0.
     """
+    earlier_switches: int = 0
+    """The sum of `switches` over the broker's earlier runs."""
 
 
 class DeadPart(msgspec.Struct, frozen=True, array_like=True):

@@ -304,6 +304,7 @@ class ConsumerHandler:
             max_tries=info.spec.max_tries,
             switches=switches,
             consumed_ms=info.consumed_ms,
+            earlier_switches=None if switches is None else info.earlier_switches,
             now_ms=self._context.now_ms(),
         )
 

@@ -3,6 +3,8 @@ from __future__ import annotations
 import re
 from pathlib import Path
 
+import msgspec
+
 from ciphermq.protocol.topology import Binding, DeadInfo, ExchangeSpec, QueueSpec
 from ciphermq.server.broker import records
 from ciphermq.server.broker.records import RecordKind
@@ -15,6 +17,21 @@ def test_the_page_lists_every_kind() -> None:
     assert [(int(number), name) for number, name in rows] == [
         (kind, kind.name) for kind in RecordKind
     ]
+
+
+def test_old_and_new_versions_read_each_others_acks_and_dead_letters() -> None:
+    death = DeadInfo("q", "no", "why", 5)
+    for old, new, decode, fields in (
+        (records.AckRecord, records.CountedAckRecord, records.decode_ack, (2, 3, b"")),
+        (
+            records.DeadRecord,
+            records.CountedDeadRecord,
+            records.decode_dead,
+            (2, 3, b"", [4], death),
+        ),
+    ):
+        assert msgspec.msgpack.decode(records.encode(new(*fields, 7)), type=old) == old(*fields)
+        assert decode(records.encode(old(*fields))) == new(*fields, 0)
 
 
 def test_records_on_disk_keep_their_bytes() -> None:

@@ -90,6 +90,8 @@ def test_a_restart_remembers_from_which_queues_messages_were_taken(source: str) 
         rig.restart()
         start_ms = 0 if is_old else rig.now
         assert [rig.info(name).consumed_ms for name in names] == [start_ms, start_ms, 0, 0]
+        fetches = 0 if is_old else 1
+        assert [rig.info(name).earlier_switches for name in names] == [fetches, fetches, 0, 0]
 
 
 def test_a_late_ack_from_before_the_restart_settles_nothing() -> None:

@@ -250,6 +250,10 @@ class Ok(Packed, frozen=True):
     """Only in the answer to CONSUME: the broker's current time. It lets the client tell batches
     that were already waiting from batches that are published later.
     """
+    earlier_switches: int | None = None
+    """Only with `switches`, and not from an older broker: the sum of `switches` over the broker's
+    earlier runs. It reveals a consumer that took messages just before the broker stopped.
+    """
 
 
 class Error(Packed, frozen=True):

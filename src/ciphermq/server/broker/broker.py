@@ -44,6 +44,7 @@ from ciphermq.server.broker.queues import (
 from ciphermq.server.broker.records import (
     AckRecord,
     BatchRecord,
+    CountedAckRecord,
     DelayedBatchRecord,
     PurgeRecord,
     RecordKind,
@@ -436,10 +437,11 @@ class Broker:
         self.state.remove(held.entry, bits)
 
     def _note_ack(self, entry: QueueEntry, bits: Bitmap) -> None:
-        record = AckRecord(entry.queue.id, entry.pos, bitmap.encode(bits, entry.batch.count))
+        queue, encoded = entry.queue, bitmap.encode(bits, entry.batch.count)
+        record = CountedAckRecord(queue.id, entry.pos, encoded, queue.all_switches)
         self.state.port.append(RecordKind.ACK, encode(record))
         messages = bits.bit_count()
-        entry.queue.acked += messages
+        queue.acked += messages
         self.state.port.count("acked", entry.batch, messages)
 
     def _ack_late(self, owner: object, tag: int, bits: Bitmap | None) -> None:

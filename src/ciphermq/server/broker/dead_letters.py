@@ -25,7 +25,7 @@ from ciphermq.protocol.payload import parse_queue
 from ciphermq.protocol.topology import DeadInfo, QueueSpec
 from ciphermq.server.broker.history import DeliveryHistory
 from ciphermq.server.broker.queues import Queue, QueueEntry, StoredBatch
-from ciphermq.server.broker.records import AckRecord, DeadRecord, RecordKind, RedriveRecord
+from ciphermq.server.broker.records import AckRecord, CountedDeadRecord, RecordKind, RedriveRecord
 from ciphermq.server.broker.state import BrokerState
 from ciphermq.server.broker.topology import Topology
 
@@ -95,12 +95,13 @@ class DeadLetters:
             detail=detail[:MAX_DEAD_DETAIL],
             at_ms=self._state.times.of_day(now),
         )
-        record = DeadRecord(
+        record = CountedDeadRecord(
             queue.id,
             entry.pos,
             bitmap.encode(bits, entry.batch.count),
             [target.id for target in targets],
             info,
+            queue.all_switches,
         )
         lsn = self._state.append(RecordKind.DEAD, record)
         self._count(info.reason, bits.bit_count())

@@ -89,6 +89,8 @@ class Queue:
         """How often a delivery went to a different consumer than the delivery before it. See
         `QueueInfo.switches`.
         """
+        self.earlier_switches = 0
+        """The sum of `switches` over the broker's earlier runs, as far as the journal has it."""
         self.consumed_ms = 0
         """The time at which the broker started, if messages were consumed from this queue before
         that start. Otherwise 0.
@@ -129,6 +131,11 @@ class Queue:
         self._foreign: ReadyQueue[QueueEntry, QueuePage] = ReadyQueue()
 
     @property
+    def all_switches(self) -> int:
+        """How often the queue has changed consumers since it was declared."""
+        return self.earlier_switches + self.switches
+
+    @property
     def info(self) -> QueueInfo:
         """The queue's settings and present counts."""
         return QueueInfo(
@@ -146,6 +153,7 @@ class Queue:
             messages_delayed=self.delayed,
             switches=self.switches,
             consumed_ms=self.consumed_ms,
+            earlier_switches=self.earlier_switches,
         )
 
     def oldest_ready_ms(self) -> int:

@@ -27,6 +27,7 @@ from ciphermq.server.broker.packing import TIME
 _Natural = Annotated[int, msgspec.Meta(ge=0)]
 _Count = Annotated[int, msgspec.Meta(ge=1, le=limits.MAX_BATCH_MESSAGES)]
 _PublishedMs = Annotated[int, msgspec.Meta(ge=0, le=TIME)]
+_Switches = Annotated[int, msgspec.Meta(ge=0, le=1 << 62)]
 _Bytes16 = Annotated[bytes, msgspec.Meta(max_length=16)]
 
 
@@ -75,6 +76,9 @@ class TopologyRecord(msgspec.Struct, frozen=True, array_like=True):
     """The ids of the queues that have been consumed from. Versions up to 2.0.0b3 ignore this
     field.
     """
+    switches: list[_Switches] = []
+    """`Queue.all_switches` for each queue in `consumed`. Versions up to 2.0.0b6 ignore this field.
+    """
 
 
 class UpdateRecord(msgspec.Struct, frozen=True, array_like=True):
@@ -121,6 +125,15 @@ class AckRecord(msgspec.Struct, frozen=True, array_like=True, gc=False):
     bits: bytes
 
 
+class CountedAckRecord(AckRecord, frozen=True, array_like=True, gc=False):
+    """An `AckRecord` with a count of changes of consumer, which versions up to 2.0.0b6 ignore."""
+
+    switches: _Switches = 0
+    """The queue's `Queue.all_switches`, or 0 for a stored `AckRecord`. The count is in the record
+    that removes the messages, so that a crash can't keep the removal and lose the count.
+    """
+
+
 class AttemptRecord(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """A record that a delivery attempt failed for messages of an entry."""
 
@@ -153,6 +166,12 @@ class DeadRecord(msgspec.Struct, frozen=True, array_like=True):
     bits: bytes
     targets: list[int]
     info: DeadInfo
+
+
+class CountedDeadRecord(DeadRecord, frozen=True, array_like=True):
+    """A `DeadRecord` with the count of `CountedAckRecord`, which versions up to 2.0.0b6 ignore."""
+
+    switches: _Switches = 0
 
 
 class RedriveRecord(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -250,10 +269,10 @@ decode_str: Final = msgspec.msgpack.Decoder(str).decode
 decode_batch: Final = msgspec.msgpack.Decoder(DelayedBatchRecord).decode
 """Decodes both `BatchRecord` and `DelayedBatchRecord`."""
 decode_copy: Final = msgspec.msgpack.Decoder(StoredCopy).decode
-decode_ack: Final = msgspec.msgpack.Decoder(AckRecord).decode
+decode_ack: Final = msgspec.msgpack.Decoder(CountedAckRecord).decode
 decode_attempt: Final = msgspec.msgpack.Decoder(CrashRecord).decode
 """Decodes both `AttemptRecord` and `CrashRecord`."""
-decode_dead: Final = msgspec.msgpack.Decoder(DeadRecord).decode
+decode_dead: Final = msgspec.msgpack.Decoder(CountedDeadRecord).decode
 decode_redrive: Final = msgspec.msgpack.Decoder(RedriveRecord).decode
 decode_merge: Final = msgspec.msgpack.Decoder(MergeRecord).decode
 decode_purge: Final = msgspec.msgpack.Decoder(PurgeRecord).decode

@@ -16,6 +16,7 @@ from __future__ import annotations
 import struct
 import sys
 from collections.abc import Callable, Iterable
+from itertools import zip_longest
 from typing import Final
 
 from ciphermq._common.decoding import UNDECODABLE
@@ -70,8 +71,8 @@ class Recovery:
         """For each queue id, how many entries the queue may have in memory before the replay next
         moves some to the disk. Queues that are not listed use `_most_replayed`.
         """
-        self._consumed: set[int] = set()
-        """The ids of the queues that have been consumed from. Used only during a replay."""
+        self._consumed: dict[int, int] = {}
+        """`Queue.all_switches` by the id of each queue that was consumed from, during a replay."""
         self._last = 0
         self._forget_before = 0
         self._steps: Final[dict[int, Step]] = {
@@ -141,6 +142,7 @@ class Recovery:
             queue.restore(self._due(self._entries.get(queue.id, {}).values(), now))
             if queue.id in self._consumed:
                 queue.consumed_ms = state.times.of_day(now)
+                queue.earlier_switches = self._consumed[queue.id]
         self._consumed.clear()
         self._entries.clear()
         self._most.clear()
@@ -190,7 +192,12 @@ class Recovery:
             self._add_exchange(each)
         for binding in snapshot.bindings:
             self._add_binding(binding)
-        self._consumed.update(snapshot.consumed)
+        for queue_id, switches in zip_longest(snapshot.consumed, snapshot.switches, fillvalue=0):
+            self._note_consumed(queue_id, switches)
+
+    def _note_consumed(self, queue_id: int, switches: int) -> None:
+        # A record of an older version has no count, and must not erase an earlier record's count.
+        self._consumed[queue_id] = max(switches, self._consumed.get(queue_id, 0))
 
     def _add_queue(self, queue_id: int, spec: QueueSpec) -> None:
         """Add a queue, replacing any earlier queue of the same name.
@@ -391,7 +398,7 @@ class Recovery:
 
     def _ack(self, lsn: int, meta: bytes, size: int, place: int) -> None:
         record = records.decode_ack(meta)
-        self._consumed.add(record.queue)
+        self._note_consumed(record.queue, record.switches)
         entry = self._find(record.queue, record.pos)
         if entry is not None:
             self._remove(entry, bitmap.decode(record.bits, entry.batch.count))
@@ -409,7 +416,7 @@ class Recovery:
     def _dead(self, lsn: int, meta: bytes, size: int, place: int) -> None:
         record = records.decode_dead(meta)
         if record.info.reason not in ("expired", DAMAGED):
-            self._consumed.add(record.queue)
+            self._note_consumed(record.queue, record.switches)
         entry = self._find(record.queue, record.pos)
         if entry is None:
             return

@@ -310,12 +310,14 @@ class Topology:
     def snapshot(self) -> tuple[int, bytes]:
         """Return the kind and body of the record with which a new journal segment begins."""
         state = self._state
+        consumed = [queue for queue in state.queues.values() if queue.switches or queue.consumed_ms]
         record = TopologyRecord(
             state.fingerprint_key,
             [(queue.id, queue.spec) for queue in state.queues.values()],
             [exchange.spec for exchange in state.exchanges.values()],
             self.bindings(),
-            [queue.id for queue in state.queues.values() if queue.switches or queue.consumed_ms],
+            [queue.id for queue in consumed],
+            [queue.all_switches for queue in consumed],
         )
         return RecordKind.SNAPSHOT, encode(record)
 

@@ -46,7 +46,7 @@ def _listed(context: ServerContext, queues: Iterable[QueueInfo]) -> Iterable[Lis
 
 def _queue_row(info: QueueInfo) -> Row:
     row: Row = msgspec.to_builtins(info)
-    del row["consumed_ms"]
+    del row["consumed_ms"], row["earlier_switches"]
     spec = row.pop("spec")
     spec.pop("declared", None)
     defaults = {"owner": info.spec.owner, "inbox": info.spec.inbox}

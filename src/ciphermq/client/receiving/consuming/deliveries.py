@@ -73,6 +73,8 @@ class ConsumerDeliveries:
         """The queue's limit on delivery attempts, or None if the broker has not reported one."""
         self.switches: int | None = None
         """How often the queue had changed consumers before this one started. See `Ok.switches`."""
+        self.earlier_switches: int | None = None
+        """How often the queue had changed consumers before the broker's start, if that is known."""
         self.consumed_ms = 0
         """When the broker last started, if the queue was already being consumed before that start,
         and otherwise 0. Messages from before this time may have gone to other consumers, even if
@@ -106,6 +108,7 @@ class ConsumerDeliveries:
         self.max_tries = answer.max_tries
         self._ack_timeout_ms = answer.ack_timeout_ms
         self.switches = answer.switches
+        self.earlier_switches = answer.earlier_switches
         self.consumed_ms = answer.consumed_ms
         self.started_ms = answer.now_ms
         if self._on_started is not None:

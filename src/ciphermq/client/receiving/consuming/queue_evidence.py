@@ -91,6 +91,11 @@ class QueueEvidence:
             # The broker has restarted, and counts the queue's changes of consumer from 0 again.
             # Only our own unanswered attempts to consume can explain changes since then.
             former = self.unanswered
+            if last.earlier_switches is not None and consumer.earlier_switches is not None:
+                # Another consumer may have begun after our last look at the queue. The broker's
+                # journal then has more changes for the last run than this receiver can explain.
+                of_last_run = consumer.earlier_switches - last.earlier_switches
+                self.contested |= of_last_run > self._most + self.unanswered
         self.unanswered = 0
         self.max_tries = None
         self.skew_ms = consumer.connection.skew_ms
