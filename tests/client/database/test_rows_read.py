@@ -161,10 +161,11 @@ class Traffic:
                 message.reject()
             self._calls.append(message.id)
 
-    def run(self):
+    def run(self, while_held=lambda: None):
         place(self.service, 1, 2)
         first, last = place(self.service, -1, 3, key="a", on_reject="hold")
         self._wait(first, "rejected")
+        while_held()
         self._repaired.add(first)
         until(lambda: self._redrive(first), "the rejected message is done")
         self._wait(last, "done")
@@ -177,6 +178,17 @@ class Traffic:
     def _wait(self, message_id, status):
         until(lambda: message_id in self._calls, "the handler is called")
         until(lambda: self.service.state(message_id).status == status, f"the message is {status}")
+
+
+def check_holds(database):
+    """Look for ended holds, since the relay's own check meets a hold only by chance."""
+    with psycopg.connect(database.url) as db:
+        db.execute("SET LOCAL auto_explain.log_min_duration = -1")
+        holds = list(
+            db.execute(f"SELECT seq FROM ciphermq_outbox_failed WHERE {key_holds.IS_HOLD}")
+        )
+    with closing(OwnConnection(database.url, TABLES)) as connection:
+        connection.run(key_holds.find_ended(min(holds)[0] - 1))
 
 
 def until_reviewed(log):
@@ -217,7 +229,7 @@ def test_no_statement_for_a_message_or_a_poll_reads_a_backlog(explaining, monkey
             for mode in ("force_generic_plan", "force_custom_plan"):
                 set_plans(database, mode)
                 log.read()
-                traffic.run()
+                traffic.run(while_held=lambda: check_holds(database))
                 plans = list(plans_in(until_reviewed(log)))
                 assert any("INTO ciphermq_inbox_done" in each["Query Text"] for each in plans)
                 for plan in plans:

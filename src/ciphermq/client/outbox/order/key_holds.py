@@ -167,10 +167,12 @@ def _ended(seqs: Sequence[int]) -> Operation[dict[int, bytes]]:
     """
     if not seqs:
         return {}
+    # With a plain `f.route`, PostgreSQL may begin the join with the routes, and then read the whole
+    # index by id and route for each of them.
     holds = yield Sql(
         f"SELECT f.seq, f.id, receivers, routing_key, {_CANCELLATIONS}, (SELECT count(*)"
         " FROM ciphermq_outbox_outcome o WHERE o.id = f.id AND done = 1)"
-        f" FROM {_FAILED} f JOIN ciphermq_outbox_route r ON r.id = f.route"
+        f" FROM {_FAILED} f JOIN ciphermq_outbox_route r ON r.id = f.route + 0"
         f" WHERE f.seq = ANY ($1::bigint[]) AND {IS_ALONE}",
         list(seqs),
     )
