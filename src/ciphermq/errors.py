@@ -175,7 +175,10 @@ class ConfigError(CipherMQError):
 
 
 class KeyServiceFailed(CipherMQError):
-    """The command that gets a secret from a key service failed, hung or printed no secret."""
+    """The command that gets a secret from a key service failed, hung or printed no secret.
+
+    A later attempt may succeed.
+    """
 
 
 # --- certificates and keys on this machine -----------------------------------------------------
@@ -426,7 +429,7 @@ class KeyRecordRevoked(KeyRecordError):
 class CertificateKeyChanged(KeyRecordError):
     """A client's certificate has a different key from the one that this identity saw first.
 
-    A person must decide whether to trust the new key.
+    A person must decide whether to trust the new key, and then run `ciphermq keys trust`.
     """
 
 

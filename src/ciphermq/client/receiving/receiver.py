@@ -46,11 +46,12 @@ class Receiver:
     `Client.receiver` and `Client.subscribe` make a receiver. Use it with `async with`, and loop
     over it with `async for`.
 
-    Asking a loop for the next message acks the current one. Leaving the loop doesn't ack it, since
-    an iterator can't see how the loop's body ended. When the block is left with the current message
-    unsettled:
+    When a loop asks for the next message, the current one is acked. There is no other
+    automatic ack, since an iterator can't see how the loop's body ended. If the block is
+    left while the current message is neither acked nor nacked:
 
-    - by a cancellation, an interrupt or a `ReceiverFault`, the message is released;
+    - by a cancellation, an interrupt or a `ReceiverFault`, the message is released: it returns to
+      the queue, and the delivery doesn't count as an attempt;
     - by another exception, `break` or `return`, it is nacked.
 
     To leave early with a finished message, call its `ack` first, or set a `limit`. A batch that
@@ -141,7 +142,7 @@ class Receiver:
         return message
 
     async def next(self) -> Message | None:
-        """Wait for the next message, which the caller has to settle.
+        """Wait for the next message, which the caller must ack, nack, release or reject.
 
         Returns:
             The message, or None after `stop` or once `limit` is reached.
@@ -182,7 +183,7 @@ class Receiver:
         return _Batches(self, self._buffer)
 
     async def next_batch(self) -> Batch | None:
-        """Wait for the next batch, which the caller has to settle.
+        """Wait for the next batch, which the caller must ack, nack, release or reject.
 
         Returns:
             The batch, or None after `stop` or once `limit` is reached.
@@ -214,11 +215,11 @@ class Receiver:
         """Call a handler with each message until `stop` or `limit`, then close the receiver.
 
         A message is acked when the handler returns. If the handler raises, the error is logged and
-        the message is nacked. A handler that can't work now, whatever the message, raises
-        `Requeue`: the message and all unstarted ones return to their places in the queue, and the
-        handlers pause for about a second, and longer each time up to 30 s, until one succeeds.
-        SQLite's errors for a full disk or a locked file count as `Requeue`, and with a
-        `PostgresInbox` so do PostgreSQL's errors for an outage.
+        the message is nacked. A handler should raise `Requeue` if it can't handle any message at
+        the moment. That message and all unstarted ones then return to their places in the queue,
+        and the handlers pause. The pause begins at about a second, and grows up to 30 s until a
+        handler succeeds. SQLite's errors for a full disk or a locked file count as `Requeue`, and
+        with a `PostgresInbox` so do PostgreSQL's errors for an outage.
 
         Each call gets a fresh copy of the caller's context variables.
 
@@ -284,7 +285,7 @@ class Receiver:
         self._steps.stop()
 
     async def close(self, error: BaseException | None = None) -> None:
-        """Settle the current message, requeue all unsettled ones, and end the consumer.
+        """Ack or nack the current message, requeue all unacked ones, and end the consumer.
 
         This waits up to the client's `close_timeout` for the broker to confirm the acks. A second
         call does nothing.

@@ -524,7 +524,7 @@ class Client(BlockingAdministration):
         Receivers requeue their unsettled messages, and senders wait up to `close_timeout` for their
         confirmations. A second call does nothing.
 
-        A call in a forked child does nothing either, because the connection belongs to the parent.
+        A call in a forked child does nothing, because the connection belongs to the parent.
 
         Args:
             error: The exception that ends the client's use, if any. It decides whether a receiver's
@@ -566,9 +566,9 @@ def connect(
     Args:
         url: `cmq://HOST:PORT`, `zmq+tls://HOST:PORT`, or `cmq://A:PORT,B:PORT` for several servers.
             The default is `$CIPHERMQ_URL`, else the identity's URL.
-        identity: An `Identity`, its directory, or its name in the deployment (`$CIPHERMQ_HOME`) or
-            among the user's own. The default is `$CIPHERMQ_IDENTITY`, else the only identity there
-            is.
+        identity: An `Identity`, the path of its directory, or its name. A name is looked up in the
+            deployment's directory (`$CIPHERMQ_HOME`), and then among the user's own identities. The
+            default is `$CIPHERMQ_IDENTITY`, else the only identity there is.
         **options: `passphrase`, `wait`, `connect_timeout`, `request_timeout`, `send_timeout`,
             `close_timeout` and `send_window`, which are passed to `ciphermq.connect`.
 

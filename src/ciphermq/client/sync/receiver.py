@@ -42,8 +42,8 @@ class Receiver:
     over it with `for`. Threads may share it, unless it has an `Inbox` in SQLite. Each thread has
     its own current message, which is nacked if the thread ends inside its loop.
 
-    When a `for` loop asks for the next message, the current one is acked. There is no other
-    automatic ack, since an iterator can't see how the loop's body ended. If the `with` block is
+    When a loop asks for the next message, the current one is acked. There is no other
+    automatic ack, since an iterator can't see how the loop's body ended. If the block is
     left while the current message is neither acked nor nacked:
 
     - by a cancellation, an interrupt or a `ReceiverFault`, the message is released: it returns to
@@ -304,8 +304,9 @@ class Receiver:
                 of their own, and only `key` keeps an order.
             key: A plain function that returns a message's key, such as its account. Messages of one
                 key are handled one after another, in the queue's order. A failing message is
-                retried in place, and holds up only its key. If this function raises, the message
-                becomes a dead letter. The receiver must be `exclusive`.
+                retried by this receiver without being requeued, and holds up only its key. If this
+                function raises, the message becomes a dead letter. The receiver must be
+                `exclusive`.
             handler_timeout: How long a call may take. Until then, the receiver keeps the broker
                 from redelivering the message. After that the message is nacked, and its Inbox
                 transaction doesn't commit. A thread can't be cancelled, so the handler still counts
@@ -383,8 +384,8 @@ class Receiver:
         """Tell the broker that this receiver still works on its unacked messages.
 
         The broker redelivers them after the queue's `ack_timeout_ms`, by default five minutes.
-        Asking for the next message renews them too, so call this only during a single message that
-        takes longer.
+        Asking for the next message restarts that timeout too, so call this only while handling a
+        single message that takes longer.
         """
         self._loop.call(self._source.renew)
 

@@ -393,8 +393,7 @@ class Relay:
     def drained(self, limit: Seconds | None = None) -> None:
         """Wait until every stored message is confirmed, or is in `Outbox.failed`.
 
-        If the Outbox asks for receipts, this waits for the receipts instead of the broker's
-        confirmations.
+        For messages that ask for receipts, it waits for the receipts instead of the confirms.
 
         Args:
             limit: How long to wait, or None to wait forever.

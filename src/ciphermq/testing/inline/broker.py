@@ -119,7 +119,8 @@ class InlineBroker:
 
         Args:
             *services: The receivers.
-            advance: How far to move the broker's clock meanwhile.
+            advance: How far to move the broker's clock meanwhile, so that delayed messages become
+                due. The application's clock stays as it is.
             allow_errors: Whether to go on after a failure or a rejection.
 
         Raises:
@@ -189,10 +190,11 @@ class InlineBroker:
 
         Args:
             service: The receiver.
-            payload: What `Service.send` takes.
+            payload: What `Service.send` takes. It is encoded, and decoded for the handler.
             sender: The client that the message is from.
             topic: The handler's topic, instead of `queue`.
-            queue: The handler's queue or group.
+            queue: The handler's queue or group. The default is the queue of the service's only
+                handler, or else the service's inbox queue.
             routing_key: Makes the message come through the handler's exchange, with this key.
             headers: Application headers.
             content_type: The payload's media type.
