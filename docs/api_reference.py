@@ -17,6 +17,7 @@ import ast
 import inspect
 import re
 import textwrap
+from collections import Counter
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
@@ -170,6 +171,15 @@ ITEM_SECTIONS = ("Args", "Attributes", "Raises")
 TEXT_SECTIONS = ("Returns", "Yields", "Cancellation")
 INTERNAL = "Internal:"
 
+HEADINGS = {"ciphermq.Outbox.status": "ciphermq.Outbox.status (method)"}
+"""Headings that differ from their names, because a class's heading would have the same anchor."""
+
+MANY_METHODS = 5
+"""If this many methods raise an error for the same reason, their class explains the error."""
+
+LONG_ITEMS = 20
+"""If a list shares this many words with an earlier list of its page, it links there instead."""
+
 
 @dataclass
 class Docstring:
@@ -192,6 +202,9 @@ class Docstring:
             else:
                 parsed.paragraphs.append("\n".join(map(_unwrap, re.split(r"\n(?=- )", block))))
         return parsed
+
+    def __bool__(self) -> bool:
+        return bool(self.paragraphs or self.texts or any(self.items.values()))
 
     @property
     def internal(self) -> bool:
@@ -307,12 +320,15 @@ class _Writer:
         self._parts: list[str] = []
         self._first_names: dict[object, str] = {}
         self._explained: dict[str, Entry] = {}
-        """The first entry that has each text. A later entry with the same text links there."""
+        """The page's first entry with each text. A later entry with the same text links there."""
         self._written: dict[str, Entry] = {}
+        """For each name, the entry whose section explains it."""
+        self._lists: dict[str, dict[str, dict[str, str]]] = {}
+        """The items that this page has printed in full, by their section and their entry's name."""
 
     def write(self, topic: Topic, found: Sequence[Entry]) -> tuple[str, list[str]]:
         """Return the topic's text, and the names that have a heading in it."""
-        self._topic, self._parts = topic, []
+        self._topic, self._parts, self._lists, self._explained = topic, [], {}, {}
         names, aliases = [], []
         for entry in found:
             first_name = self._first_names.setdefault(entry.value, entry.name)
@@ -320,7 +336,7 @@ class _Writer:
                 aliases.append(f"- `{entry.name}` is {_link(first_name, first_name, topic)}")
                 continue
             names.append(entry.name)
-            self._add(entry, "##")
+            self._add(entry, "##", {})
             if inspect.isclass(entry.value):
                 self._add_members(entry)
         if aliases:
@@ -336,26 +352,98 @@ class _Writer:
         rows = {name: text for name, text in attributes.items() if name not in internal}
         rows |= {each.short_name: _property(each) for each in members if each.is_property}
         if rows:
-            self._parts += ["**Attributes**", _list(rows)]
+            self._parts += ["**Attributes**", self._items(entry, "Attributes", rows)]
         if internal:
             names = ", ".join(f"`{name}`" for name in internal)
             self._parts.append(f"For CipherMQ's own use: {names}.")
-        for member in members:
-            if not member.is_property:
-                self._add(member, "###")
+        methods = [each for each in members if not each.is_property]
+        self._add_copies(methods)
+        methods = [each for each in methods if each.name not in self._written]
+        common = _common_errors([each for each in methods if self._twin(each) is None])
+        if common:
+            self._parts += ["**Errors of many methods**", _list(common)]
+        for method in methods:
+            self._add(method, "###", common)
 
-    def _add(self, entry: Entry, level: str) -> None:
-        self._parts.append(f"{level} {entry.name}")
-        if entry.short_name not in NOT_CONSTRUCTED:
-            self._parts.append(f"```text\n{_signature(entry)}\n```")
-        parts = _parts(entry.doc)
-        first = self._explained.setdefault("".join(parts), entry)
-        twin = self._written.get(_twin_name(entry.name)) if first is entry else first
-        if twin is not None and (own := _difference(entry.doc, twin.doc)) != parts:
+    def _add_copies(self, methods: Sequence[Entry]) -> None:
+        """List the methods that equal those of an earlier class. They get no sections."""
+        links: dict[str, list[str]] = {}
+        for method in methods:
+            twin = self._twin(method)
+            if twin is not None and _is_copy(method, twin):
+                self._written[method.name] = twin
+                owner = twin.name.rpartition(".")[0]
+                manner = ", without `await`" if ".sync." in method.name else ""
+                link = _link(method.short_name, twin.name, self._topic)
+                links.setdefault(f"**Methods as in `{owner}`{manner}:**", []).append(link)
+        self._parts += [f"{label} {', '.join(each)}." for label, each in links.items()]
+
+    def _twin(self, entry: Entry) -> Entry | None:
+        """Return the earlier entry that has the same text, or else the blocking or async twin."""
+        return self._explained.get(repr(entry.doc)) or self._written.get(_twin_name(entry.name))
+
+    def _add(self, entry: Entry, level: str, common_errors: dict[str, str]) -> None:
+        doc, signature, twin = entry.doc, _signature(entry), self._twin(entry)
+        if twin is not None:
+            doc = _difference(doc, twin.doc)
             link = _link(twin.name, twin.name, self._topic)
-            parts = [*own, f"The rest is as in {link}."]
+            doc.paragraphs.insert(0, f"Like {link}{', with these differences:' if doc else '.'}")
+            if "\n" in signature and _arguments(entry) == _arguments(twin):
+                signature = _signature(entry, ["..."])
+        self._parts.append(f"{level} {HEADINGS.get(entry.name, entry.name)}")
+        if entry.short_name not in NOT_CONSTRUCTED:
+            self._parts.append(f"```text\n{signature}\n```")
+        self._parts += doc.paragraphs
+        for section in ("Args", "Returns", "Yields", "Raises", "Cancellation"):
+            if items := doc.items.get(section):
+                own = _changed(items, common_errors)
+                rows = self._items(entry, section, own)
+                owner = entry.name.rpartition(".")[0]
+                if links := [_link(name, owner, self._topic) for name in items if name not in own]:
+                    rows += f"\n- {', '.join(links)}"
+                self._parts += [f"**{section}**", rows.strip()]
+            elif section in doc.texts:
+                self._parts.append(f"**{section}:** {doc.texts[section]}")
         self._written[entry.name] = entry
-        self._parts += parts
+        self._explained.setdefault(repr(entry.doc), entry)
+
+    def _items(self, entry: Entry, section: str, items: dict[str, str]) -> str:
+        """Return a list whose last row links to the earlier list that shares most of its text."""
+        lists = self._lists.setdefault(section, {})
+        first = min(lists, key=lambda name: _words(_changed(items, lists[name])), default="")
+        own = _changed(items, lists.get(first, {}))
+        shared = _changed(items, own)
+        if _words(shared) < LONG_ITEMS:
+            own, shared = items, {}
+        lists[entry.name] = own
+        if not shared:
+            return _list(own)
+        names = ", ".join(f"`{name}`" for name in shared)
+        link = _link(first.removeprefix("ciphermq."), first, self._topic)
+        return f"{_list(own)}\n- {names}: As in {link}.".strip()
+
+
+def _list(items: dict[str, str]) -> str:
+    return "\n".join(f"- `{name}`: {text}" for name, text in items.items())
+
+
+def _common_errors(methods: Sequence[Entry]) -> dict[str, str]:
+    """Return the errors that many methods share, each with its most frequent reason."""
+    counts = Counter(row for each in methods for row in each.doc.items.get("Raises", {}).items())
+    return dict(row for row, count in reversed(counts.most_common()) if count >= MANY_METHODS)
+
+
+def _words(items: dict[str, str]) -> int:
+    return sum(len(text.split()) for text in items.values())
+
+
+def _is_copy(method: Entry, twin: Entry) -> bool:
+    """Whether a method has its twin's signature and text, except that it may be blocking."""
+    signature = _signature(twin)
+    if ".sync." in method.name:
+        signature = signature.removeprefix("async ")
+    same_call = "".join(_signature(method).split()) == "".join(signature.split())
+    return same_call and not _difference(method.doc, twin.doc)
 
 
 def _twin_name(name: str) -> str:
@@ -363,23 +451,12 @@ def _twin_name(name: str) -> str:
     return name.replace(".sync.", ".").replace(".asyncio.", ".").removesuffix("_async")
 
 
-def _parts(doc: Docstring) -> list[str]:
-    """Return a docstring as paragraphs of Markdown."""
-    parts = [*doc.paragraphs]
-    for section in ("Args", "Returns", "Yields", "Raises", "Cancellation"):
-        if doc.items.get(section):
-            parts += [f"**{section}**", _list(doc.items[section])]
-        elif section in doc.texts:
-            parts.append(f"**{section}:** {doc.texts[section]}")
-    return parts
-
-
-def _difference(doc: Docstring, twin: Docstring) -> list[str]:
-    """Return the summary of `doc`, and the paragraphs and items that `twin` doesn't have."""
-    paragraphs = [each for each in doc.paragraphs[1:] if each not in twin.paragraphs]
+def _difference(doc: Docstring, twin: Docstring) -> Docstring:
+    """Return the paragraphs and items of `doc` that `twin` doesn't have."""
+    paragraphs = [each for each in doc.paragraphs if each not in twin.paragraphs]
     items = {name: _changed(rows, twin.items.get(name, {})) for name, rows in doc.items.items()}
     texts = _changed(doc.texts, twin.texts)
-    return _parts(Docstring(doc.paragraphs[:1] + paragraphs, items, texts))
+    return Docstring(paragraphs, items, texts)
 
 
 def _changed(texts: dict[str, str], others: dict[str, str]) -> dict[str, str]:
@@ -398,18 +475,19 @@ def _property(entry: Entry) -> str:
     return " ".join([*entry.doc.paragraphs, *raises])
 
 
-def _list(items: dict[str, str]) -> str:
-    return "\n".join(f"- `{name}`: {text}" for name, text in items.items())
-
-
 def _link(text: str, name: str, here: Topic | None = None) -> str:
     """A link to the heading `name` from the page `here`, by default from the index."""
     topic = topic_of(re.sub(r"(\.[A-Z]\w*)\.\w+$", r"\1", name))  # a method is beside its class
-    return f"[`{text}`]({'' if topic is here else topic.file}#{name.replace('.', '').lower()})"
+    return f"[`{text}`]({'' if topic is here else topic.file}#{anchor_of(name)})"
 
 
-def _signature(entry: Entry) -> str:
-    """The call as the source declares it, with the values of its defaults."""
+def anchor_of(name: str) -> str:
+    """The fragment that leads to the heading of `name`."""
+    return re.sub(r"[.()]", "", HEADINGS.get(name, name)).replace(" ", "-").lower()
+
+
+def _arguments(entry: Entry) -> list[str]:
+    """The parameters as the source declares them, with the values of their defaults."""
     arguments = []
     starred = False
     for each in entry.parameters:
@@ -418,6 +496,12 @@ def _signature(entry: Entry) -> str:
         starred |= each.kind in (each.KEYWORD_ONLY, each.VAR_POSITIONAL)
         text = f"{spelt(each)}: {_annotation(each.annotation)}"
         arguments.append(text if each.default is each.empty else f"{text} = {_value(each.default)}")
+    return arguments
+
+
+def _signature(entry: Entry, arguments: list[str] | None = None) -> str:
+    """The call with its result's type, and by default with all its arguments."""
+    arguments = arguments or _arguments(entry)
     is_async = inspect.iscoroutinefunction(
         inspect.unwrap(entry.value)
     ) or inspect.isasyncgenfunction(entry.value)

@@ -5,28 +5,20 @@ from __future__ import annotations
 import ast
 import json
 import re
-from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from dataclasses import asdict
 from itertools import zip_longest
 from pathlib import Path
-from typing import Any, get_args
+from typing import get_args
 
-import typer
-import typer.main
-from api_reference import api_pages
+from api_reference import Docstring, api_pages
+from cli_reference import command_page
 from limit_reference import limits_page
 
 from ciphermq import errors
 from ciphermq._common.http.metrics import Family, full_name
-from ciphermq.cli.common import errors as endings
-from ciphermq.cli.common import help_pages
-from ciphermq.cli.main import make_app
 from ciphermq.proxy import config, ctl, model
 from ciphermq.proxy import main as proxy_main
-from ciphermq.proxy.amqp.handshake import TABLE as HANDSHAKE
-from ciphermq.proxy.amqp.handshake import ConnectionMethod, HandshakeState
-from ciphermq.proxy.control import parser
 from ciphermq.proxy.control.commands import RULES
 from ciphermq.proxy.control.parser import KINDS
 from ciphermq.proxy.model import ProxyTimeouts
@@ -46,26 +38,24 @@ def _prose(docstring: str | None) -> str:
 
 
 def error_page() -> str:
-    """The tree as drawn in `errors.py`, then every error with its code and meaning."""
-    drawing = (errors.__doc__ or "").split("::\n\n", 1)[1].split("\n\nA message says")[0]
+    """Every error with its base classes, its code and its meaning."""
     rows = []
 
     def walk(cls: type[errors.CipherMQError]) -> None:
-        rows.append(f"| `{cls.__name__}` | `{cls.code}` | {_prose(cls.__doc__)} |")
+        bases = ", ".join(f"`{base.__name__}`" for base in cls.__bases__)
+        rows.append(f"| `{cls.__name__}` | {bases} | `{cls.code}` | {_prose(cls.__doc__)} |")
         for sub in cls.__subclasses__():
             if sub.__module__ == errors.__name__:
                 walk(sub)
 
     walk(errors.CipherMQError)
-    tree = "\n".join(line.removeprefix("    ") for line in drawing.splitlines())
     table = "\n".join(rows)
     return (
         f"# Errors\n\n{NOTICE}"
         "The package raises these errors. A message says what happened, to what, and what to do.\n"
         "Codes are stable. `--json` prints them, the protocol uses them for refusals, and dead\n"
         "letters have them as their reason.\n\n"
-        f"```\n{tree}\n```\n\n"
-        f"| error | code | meaning |\n| --- | --- | --- |\n{table}\n"
+        f"| error | subclass of | code | meaning |\n| --- | --- | --- | --- |\n{table}\n"
     )
 
 
@@ -87,84 +77,15 @@ def settings_page() -> str:
         "The broker reads `config.toml` in the directory that `ciphermq init` made. Relative\n"
         "paths start there. An environment variable `CIPHERMQ_SECTION__KEY` overrides the\n"
         "file, for example `CIPHERMQ_SERVER__ADDRESS=0.0.0.0:7443`. An unknown key is an error.\n"
-        "[Fixed limits](limits.md) lists what no setting changes.\n" + "\n".join(rows) + "\n"
-    )
-
-
-_VALUES = """\
-## Durations, sizes and times
-
-The commands' options and [the broker's settings](settings.md) take these forms. The settings in
-`identity.toml`, such as `every_days`, take only bare numbers.
-
-| value | examples |
-| --- | --- |
-| a duration | `250ms`, `30s`, `5m`, `1h30m`, `2d`, `1w` |
-| a size | `10MB` (powers of 1000), `10MiB` (powers of 1024) |
-| a time | `2027-01-01 08:00` (local time), the same with `Z`, `+02:00` or `Europe/Berlin`, \
-`tomorrow 08:00`, `in 2h`, `2h ago` |
-
-A bare number is seconds or bytes, unless the name of the option or setting has another unit. An
-ambiguous value is refused with the reason: `5M`, `10G`, `1,5`, `08.30`, `03/04/2027`, or a local
-time in the hour in which the clocks change.
-"""
-
-
-def command_page() -> str:
-    """Every command with its arguments and options; those that many share, only once."""
-    commands = list(_commands(typer.main.get_command(make_app()), None))
-    shared = Counter(record for _, _, records in commands for record in records)
-    # Of an option with two defaults the more common one; the other stands at its commands.
-    dearest = {record[0]: record for record, count in shared.most_common()[::-1] if count > 8}
-    dearest = {name: record for name, record in dearest.items() if "--" in name}  # no arguments
-    common = [record for record in shared if record in dearest.values()]
-    page = [f"# The command line\n\n{NOTICE}{_statuses()}", _VALUES]
-    page.append("## Options that many commands have\n")
-    page += _rows(common)
-    for usage, text, records in commands:
-        page.append(f"\n## {usage[0]}\n\n```\n{' '.join(usage)}\n```\n\n{text}\n")
-        page += _rows([record for record in records if record not in common])
-        if names := [_long_name(record) for record in records if record in common]:
-            page.append(f"\nAlso {', '.join(names)}.")
-    return re.sub(r"\n{3,}", "\n\n", "\n".join(page)) + "\n"
-
-
-def _commands(
-    command: Any, parent: typer.Context | None
-) -> Iterator[tuple[list[str], str, list[tuple[str, str]]]]:
-    """Usage (command, then its arguments), help, and a row for each argument and option."""
-    context = typer.Context(command, info_name=command.name or "ciphermq", parent=parent)
-    usage = [context.command_path, *help_pages.usage_words(command)]
-    records = [row for param in command.params if (row := help_pages.describe(param, context))]
-    if hasattr(command, "commands"):
-        for name in command.commands:
-            yield from _commands(command.commands[name], context)
-    else:
-        yield usage, (command.help or "").strip(), records
-
-
-def _long_name(record: tuple[str, str]) -> str:
-    return f"`{next(word for word in record[0].replace(',', ' ').split() if word[:2] == '--')}`"
-
-
-def _rows(records: list[tuple[str, str]]) -> list[str]:
-    return [f"- `{name}`: {' '.join(text.split())}" for name, text in records]
-
-
-def _statuses() -> str:
-    """The table of exit statuses, from where they are defined."""
-    lines = (endings.__doc__ or "").splitlines()
-    rows = [line.split(None, 1) for line in lines if re.match(r"\d+ ", line)]
-    return "| exit status | meaning |\n| --- | --- |\n" + "".join(
-        f"| {number} | {meaning} |\n" for number, meaning in rows
+        "[Fixed limits](limits.md) lists the other limits.\n" + "\n".join(rows) + "\n"
     )
 
 
 _CONTROL = """\
 `ciphermq-proxy-ctl CONTROL_SOCKET WORD...` sends one command to the proxy and prints the answer.
 Any program that writes a line to the socket can do the same. Words in capitals may have any case,
-words in brackets are optional, `A|B` is one of the two, and `...` is one or more. A successful
-command without a result prints nothing.
+words in brackets are optional, `A|B` is one of the two, and `...` is one or more. Optional parts
+come last, in any order, each at most once. A successful command without a result prints nothing.
 
 Commands can be repeated, so a set-up script can run on a proxy that is set up. A command that adds
 what exists with the same values does nothing. With other values `BACKEND ADD` fails, and `BACKEND
@@ -177,11 +98,9 @@ closes such sessions with 320, so that clients try again.
 
 def control_page() -> str:
     """Every command of the proxy's control language, as its grammar has it."""
-    form = (parser.__doc__ or "").split("::\n\n")[1].rstrip()
-    form = "\n".join(line.removeprefix("    ") for line in form.splitlines())
     statuses = re.findall(r"(\d) ([^,.]+)", (ctl.__doc__ or "").partition("Exit statuses:")[2])
     page = [
-        f"# The proxy's control commands\n\n{NOTICE}{_CONTROL}```\n{form}\n```\n\n",
+        f"# The proxy's control commands\n\n{NOTICE}{_CONTROL}",
         "| exit status of `ciphermq-proxy-ctl` | |\n| --- | --- |\n",
         *(f"| {number} | {meaning} |\n" for number, meaning in statuses[:4]),
         "\n`amqpprox_ctl` is the same program, without `--json` and status 3.\n\n",
@@ -236,6 +155,8 @@ def _type(annotation: str) -> str:
     annotation = annotation.removesuffix(" | None")
     if annotation == "Destination | tuple[Destination, ...]":
         return "a table, or several, below"
+    if annotation.startswith("Annotated"):
+        return _type(annotation.removeprefix("Annotated[").partition(",")[0])
     if annotation.startswith("Mapping"):
         member = _type(annotation.partition(", ")[2].removesuffix("]"))
         return "tables, below" if member == _BELOW else f"table of {member}"
@@ -268,10 +189,15 @@ def _proxy_file() -> str:
     page = [f"{_FILE}```toml\n{example}\n```\n"]
     for heading, struct in _TABLES.items():
         page.append(f"\n### {f'`[{heading}]`' if heading else 'Top level'}\n\n")
-        page.append(f"{_prose(struct.__doc__)}\n\n| key | |\n| --- | --- |\n")
+        doc = Docstring.parse(struct.__doc__)
+        meanings = doc.items.get("Attributes", {})
+        page.append(f"{' '.join(doc.paragraphs)}\n\n| key | value |\n| --- | --- |\n")
+        # The file has such a table's name in its heading, and stores no resolved address.
+        not_keys = {"name", "address"} if heading.endswith(".NAME") else set()
         for name, annotation in struct.__annotations__.items():
-            if name not in {"name", "address"} or struct is model.Listener:
-                page.append(f"| `{name}` | {_type(annotation)} |\n")
+            if name not in not_keys:
+                meaning = f". {meanings[name]}" if name in meanings else ""
+                page.append(f"| `{name}` | {_type(annotation)}{meaning} |\n")
     page.append(
         f"\nKinds of limits are {', '.join(f'`{kind}`' for kind in get_args(model.LimitKind))}.\n"
         "`egress` has the same keys as `ingress` except `certificates`, and `metrics` the same as\n"
@@ -407,79 +333,22 @@ affected.
 """
 
 
-def _proxy_handshake() -> str:
-    """The table that the proxy's handshakes follow, both sides."""
-    page = [_HANDSHAKE]
-    for title, states in _SIDES.items():
-        methods = [
-            method
-            for method in ConnectionMethod
-            if any((state, method) in HANDSHAKE for state in states)
-        ]
-        rows = [
-            f"| {state.value} | " + " | ".join(_cell(state, method) for method in methods) + " |"
-            for state in states
-        ]
-        names = [_METHOD_NAMES.get(method, _camel(method.name)) for method in methods]
-        done = [
-            f"- {_METHOD_NAMES.get(method, _camel(method.name))} while waiting for {state.value}: "
-            f"{rule.does}."
-            for (state, method), rule in HANDSHAKE.items()
-            if state in states and rule.does
-        ]
-        page.append(
-            f"\n### {title}\n\n| waits for | {' | '.join(names)} |\n"
-            f"| --- {'| --- ' * len(methods)}|\n" + "\n".join(rows) + "\n"
-        )
-        if done:
-            page.append("\n" + "\n".join(done) + "\n")
-    return "".join([*page, _CLOSES])
-
-
-def _camel(name: str) -> str:
-    return "".join(word.capitalize() for word in name.split("_"))
-
-
-def _cell(state: HandshakeState, method: ConnectionMethod) -> str:
-    """What the proxy sends, and what it waits for then."""
-    rule = HANDSHAKE.get((state, method))
-    if rule is None:
-        return "–"
-    then = rule.next.value.removeprefix("nothing: the connection is ")
-    sends = f"sends {rule.answer}; " if rule.answer else ""
-    return (
-        f"{sends}then {then}"
-        if rule.next not in (HandshakeState.DONE, HandshakeState.CLOSED)
-        else f"{sends}{then}"
-    )
-
-
-_SIDES = {
-    "With the client": (
-        HandshakeState.HEADER,
-        HandshakeState.START_OK,
-        HandshakeState.TUNE_OK,
-        HandshakeState.OPEN,
-        HandshakeState.HELD,
-    ),
-    "With the broker": (HandshakeState.START, HandshakeState.TUNE, HandshakeState.OPEN_OK),
-    "After a Close from the proxy, on either side": (HandshakeState.CLOSING,),
-}
-_METHOD_NAMES = {ConnectionMethod.PROTOCOL_HEADER: "protocol header"}
 _HANDSHAKE = """
 ## AMQP handshake
 
 The proxy speaks AMQP 0.9.1 itself until a connection is open: to the client as a broker, and to the
-broker as a client. After OpenOk it forwards bytes and only counts frames. The code uses the tables
-below. A dash means that the proxy refuses the method with one of the codes at the end.
+broker as a client. After OpenOk it forwards bytes and only counts frames.
+The broker gets the client's own StartOk, with the proxy's properties added. The proxy lowers the
+values of the client's TuneOk to the broker's limits.
 
 A client may send the header, StartOk, TuneOk, Open and the first methods of its channels in any
 number of writes, also in one; the proxy keeps what belongs to the broker. It accepts heartbeats in
 every state, and sends them to a client that waits for its broker.
 
 The proxy chooses a broker after Open, which names the virtual host. It waits for the broker's Start
-and then sends StartOk, TuneOk and Open in one write. Step by step would cost two more round trips;
-before Start the login could reach a program that is no broker. It never forwards EXTERNAL, since
+and then sends StartOk, TuneOk and Open in one write. That saves two round trips, but needs the
+broker's limits: while those are unknown, TuneOk and Open wait for Tune. Before Start, the login
+could reach a program that is no broker. The proxy never forwards EXTERNAL, since
 the broker would see the proxy's certificate: [`AUTH EXTERNAL`](proxy-control.md#auth) gives another
 login, or the client gets 403.
 
@@ -492,8 +361,7 @@ the node is full | tries the next broker of the farm |
 | sends another Close (403, 530, …) | forwards it to the client, byte by byte |
 | ends the connection after StartOk, and the client has no `authentication_failure_close` | \
 ends the client's connection: that is how such a broker refuses a login |
-"""
-_CLOSES = """
+
 ### Reply codes
 
 | code | the client gets it when |
@@ -518,8 +386,8 @@ that doesn't begin with the header of AMQP 0.9.1 gets that header, and the conne
 
 def proxy_page() -> str:
     """All that `proxy-control.md` doesn't have of the proxy."""
-    parts = (_proxy_command, _proxy_file, _proxy_handshake, _proxy_metrics)
-    return f"# Proxy reference\n\n{NOTICE.rstrip()}\n" + "".join(part() for part in parts)
+    parts = (_proxy_command(), _proxy_file(), _HANDSHAKE, _proxy_metrics())
+    return f"# Proxy reference\n\n{NOTICE.rstrip()}\n" + "".join(parts)
 
 
 def metrics_page() -> str:
@@ -541,7 +409,7 @@ queues.
 def pages() -> dict[str, str]:
     """The text of each generated page, by its name in `docs/reference`."""
     return api_pages(NOTICE) | {
-        "cli.md": command_page(),
+        "cli.md": command_page(NOTICE),
         "settings.md": settings_page(),
         "limits.md": limits_page(NOTICE),
         "errors.md": error_page(),

@@ -68,17 +68,15 @@ PRINTED = {
         "RECEIPTS_KEPT", "INLINE_CHAIN",
     ),
     "Messages": (
-        "MAX_PAYLOAD", "PAYLOAD_IN_MEMORY", "PAYLOAD_IDLE", "MAX_TRANSIENT_PAYLOAD", "MAX_HEADERS",
+        "MAX_PAYLOAD", "PAYLOAD_IN_MEMORY", "MAX_TRANSIENT_PAYLOAD", "MAX_HEADERS",
         "MAX_PROPERTIES", "MAX_RECEIVERS", "MAX_BATCH_MESSAGES", "MAX_NAME", "MAX_CLIENT_ID",
         "MAX_DELAY", "MAX_REQUEUE_DELAY", "CLOCK_SKEW",
     ),
     "The broker": (
-        "MAX_QUEUES", "MAX_EXCHANGES", "MAX_BINDINGS", "MAX_TARGETS", "MAX_QUEUE_MESSAGES",
-        "MAX_QUEUE_BYTES", "MAX_QUEUE_TTL", "MAX_TRIES", "MAX_QUEUE_TRIES", "MAX_DEAD_REASON",
-        "MAX_DEAD_DETAIL", "DEDUP_WINDOW", "MAX_CLIENTS", "MAX_CONNECTIONS",
-        "MAX_CONNECTIONS_PER_CLIENT", "MAX_CONSUMERS_PER_CONNECTION", "MAX_UNACKED_BATCHES",
-        "TRANSIENT_QUEUE_BYTES", "TRANSIENT_BYTES", "JOURNAL_RESERVE", "HTTP_METRIC_QUEUES",
-        "HTTP_LINK_LIFETIME", "HTTP_LOGIN_LIFETIME",
+        "MAX_TARGETS", "MAX_QUEUE_MESSAGES", "MAX_QUEUE_BYTES", "MAX_QUEUE_TTL", "MAX_TRIES",
+        "MAX_QUEUE_TRIES", "MAX_DEAD_REASON", "MAX_DEAD_DETAIL", "MAX_CLIENTS",
+        "MAX_CONSUMERS_PER_CONNECTION", "MAX_UNACKED_BATCHES", "TRANSIENT_QUEUE_BYTES",
+        "TRANSIENT_BYTES", "HTTP_METRIC_QUEUES", "HTTP_LINK_LIFETIME", "HTTP_LOGIN_LIFETIME",
     ),
     "Keys, certificates and files": (
         "MAX_GROUPS", "MAX_GROUP_MEMBERS", "MAX_FORMER_KEYS", "MAX_KEY_RECORD_LIFETIME",
@@ -97,8 +95,8 @@ PRINTED = {
         "MAX_ZMQ_MESSAGE", "MAX_PARTS", "MAX_HOPS", "MAX_ZMQ_SESSIONS", "ZMQ_IDLE",
     ),
 }  # fmt: skip
-"""The limits that a user can run into, by the page's headings. The other limits tune the code, and
-have their reasons only in their docstrings."""
+"""The limits that a user can run into, by the page's headings. The other limits tune the code or
+are defaults of the broker's settings, and have their reasons only in their docstrings."""
 
 
 class Limit(NamedTuple):

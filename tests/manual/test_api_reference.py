@@ -12,7 +12,16 @@ import pytest
 
 import zmq
 from ciphermq import errors
-from docs.api_reference import MODULES, TOPICS, Entry, api_pages, entries, spelt, topic_of
+from docs.api_reference import (
+    MODULES,
+    TOPICS,
+    Entry,
+    anchor_of,
+    api_pages,
+    entries,
+    spelt,
+    topic_of,
+)
 
 POINTER = re.compile(r"^(See|As|The same)\b|top of this module|\bsee `|\b[Rr]aises as\b")
 
@@ -195,3 +204,32 @@ def test_the_topics_name_only_what_exists() -> None:
     }
     with pytest.raises(LookupError, match=r"ciphermq\.New .* TOPICS"):
         topic_of("ciphermq.New")
+
+
+def sections_by_anchor() -> dict[str, str]:
+    parts = re.split(r"^#+ (.+)\n", "".join(api_pages().values()), flags=re.MULTILINE)
+    return dict(zip(map(anchor_of, parts[1::2]), parts[2::2], strict=True))
+
+
+def test_each_text_of_a_method_is_in_its_section_or_at_most_two_links_away() -> None:
+    sections = sections_by_anchor()
+    methods = [
+        method
+        for name, owner in ENTRIES.items()
+        if anchor_of(name) in sections
+        for method in owner.members()
+        if not (method.is_property or method.doc.internal)
+    ]
+    assert len(methods) > 200
+    for method in methods:
+        anchor = anchor_of(method.name)
+        if anchor not in sections:  # its class links to an equal method
+            of_class = sections[anchor_of(method.name.rpartition(".")[0])]
+            (anchor,) = re.findall(rf"\[`{method.short_name}`\]\(\S*#([\w-]+)\)", of_class)
+        text = sections[anchor]
+        for _ in range(2):
+            text += "".join(sections[each] for each in re.findall(r"#(ciphermq\w+)\)", text))
+        doc = method.doc
+        rows = [f"`{name}`: {row}" for items in doc.items.values() for name, row in items.items()]
+        wanted = [*doc.paragraphs, *doc.texts.values(), *rows]
+        assert [each for each in wanted if each not in text] == [], method.name
