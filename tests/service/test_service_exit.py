@@ -172,8 +172,9 @@ service = ciphermq.Service("billing", database={sessions})
             "async_sessionmaker(create_async_engine(url))",
             FORKS.replace("def ", "async def "),
         ),
+        ("psycopg", "sessionmaker(create_engine(url), twophase=True)", FORKS),
     ],
-    ids=["blocking", "async"],
+    ids=["blocking", "async", "two-phase"],
 )
 def test_a_forked_child_keeps_no_transaction_on_the_applications_connection(
     tmp_path, broker, shop, database, monkeypatch, driver, sessions, handler
@@ -193,28 +194,91 @@ def test_a_forked_child_keeps_no_transaction_on_the_applications_connection(
         until(lambda: not database.rows(writers), "the handler's transaction has ended")
 
 
-CHILD_QUERIES = """
-import multiprocessing
-from sqlalchemy import text
+FORKS_BEFORE_ANY_TRANSACTION = """
+@service.handler(senders="shop", topic="forks", transaction=False)
+def fork(order: dict):
+    if os.fork() == 0:
+        os.fork()
+        print("a descendant runs", flush=True)
+        time.sleep(3600)
 
 @service.handler(senders="shop")
-def report(order: dict, db):
-    child = multiprocessing.get_context("fork").Process(target=db.scalar, args=[text("SELECT 1")])
-    child.start()
-    child.join()
-    print(f"status {child.exitcode}, answer {db.scalar(text('SELECT 2'))}: finished", flush=True)
+def hang(order: dict, db):
+    print("the transaction is open", flush=True)
+    time.sleep(3600)
 """
+FORKS_AT_START = """
+@service.on_start
+def fork(db):
+    if os.fork() == 0:
+        print("the child runs", flush=True)
+    time.sleep(3600)
+"""
+ENGINE = FORKS_WITH_ENGINE.format(driver="psycopg", sessions="sessionmaker(create_engine(url))")
+OPEN_TRANSACTIONS = (
+    "SELECT FROM pg_stat_activity WHERE datname = current_database()"
+    " AND state = 'idle in transaction'"
+)
 
 
-def test_a_forked_child_can_use_the_applications_connection_while_the_worker_lives(
+def kill_and_await_rollback(worker, database):
+    assert database.rows(OPEN_TRANSACTIONS)
+    worker.process.kill()
+    worker.process.wait()
+    until(lambda: not database.rows(OPEN_TRANSACTIONS), "the worker's transaction has ended")
+
+
+def test_descendants_keep_no_connection_that_a_handler_first_used_after_their_fork(
     tmp_path, broker, shop, database, monkeypatch
 ):
     monkeypatch.setenv("DATABASE", database.url)
-    engine = FORKS_WITH_ENGINE.format(driver="psycopg", sessions="sessionmaker(create_engine(url))")
-    with started(broker, tmp_path, HEAD + engine + CHILD_QUERIES) as worker:
+    with started(broker, tmp_path, HEAD + ENGINE + FORKS_BEFORE_ANY_TRANSACTION) as worker:
         worker.wait_for("the service is ready")
+        with shop.transaction() as db:
+            shop.send(db, {}, to="billing", topic="forks")
+        worker.wait_for("a descendant runs", times=2)
         place(shop, 1)
-        assert "status 0, answer 2" in worker.wait_for(": finished")
+        worker.wait_for("the transaction is open")
+        kill_and_await_rollback(worker, database)
+
+
+def test_a_child_of_on_start_does_not_keep_the_next_worker_from_starting(
+    tmp_path, broker, database, monkeypatch
+):
+    monkeypatch.setenv("DATABASE", database.url)
+    with started(broker, tmp_path, HEAD + ENGINE + FORKS_AT_START) as worker:
+        worker.wait_for("the child runs")
+        kill_and_await_rollback(worker, database)
+
+
+CHILD_QUERIES = """
+import multiprocessing
+
+def query(db, depth):
+    if depth:
+        child = multiprocessing.get_context("fork").Process(target=query, args=[db, depth - 1])
+        child.start()
+        child.join()
+    print("answer", db.execute(text("SELECT 1 + 1")).fetchone()[0], flush=True)
+
+@service.handler(senders="shop")
+def report(order: dict, db):
+    query(db, 2)
+"""
+
+
+@pytest.mark.parametrize(
+    "pool", ["text = str", ENGINE + "from sqlalchemy import text"], ids=["url", "engine"]
+)
+def test_descendants_can_use_the_handlers_connection_while_the_worker_lives(
+    tmp_path, broker, shop, database, monkeypatch, pool
+):
+    monkeypatch.setenv("DATABASE", database.url)
+    with started(broker, tmp_path, HEAD + pool + CHILD_QUERIES) as worker:
+        worker.wait_for("the service is ready")
+        (sent,) = place(shop, 1)
+        until(lambda: shop.state(sent).status == "done")
+        assert worker.log.count("answer 2") == 3, worker.log
 
 
 @pytest.mark.parametrize(

@@ -63,12 +63,15 @@ class BorrowedConnection:
     def descriptor(self) -> int | None:
         """Return the descriptor of the connection's socket, or None if the driver hides it."""
         raw = self.raw()
+        session = getattr(self.connection, "sync_session", self.connection)
+        if getattr(session, "twophase", False):  # `raw` is a dummy for such a session
+            raw = session.connection().connection.driver_connection
         if failures.library(raw) == "asyncpg":
             raw = private_attributes.asyncpg_socket(raw)
         return raw.fileno() if hasattr(raw, "fileno") else None
 
     def keep_from_orphans(self) -> None:
-        """Disconnect this connection in every child forked from now on, once the worker has ended.
+        """Disconnect this connection in the worker's forked children, once the worker has ended.
 
         A handler's transaction locks its message's row in the Inbox. If the worker is killed, a
         child's copy of the socket would keep that transaction open, and block every retry.

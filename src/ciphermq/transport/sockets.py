@@ -27,6 +27,7 @@ def listen(where: HostPort) -> socket.socket:
         backlog=limits.LISTEN_BACKLOG,
         dualstack_ipv6=where[0] == "::" and socket.has_dualstack_ipv6(),
     )
+    keep_from_children(sock)
     sock.setblocking(False)
     return sock
 

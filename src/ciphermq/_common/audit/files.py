@@ -19,7 +19,7 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from ciphermq._common import disk, limits, ownership, system
+from ciphermq._common import disk, forking, limits, ownership, system
 from ciphermq._common.audit.entries import (
     AUDIT_LINE,
     FILE_NAME,
@@ -128,12 +128,13 @@ class TrailFiles:
 
     @contextmanager
     def _locked(self) -> Iterator[None]:
-        descriptor = os.open(self._directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+        flags = os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC
+        descriptor = forking.open_lock(lambda: os.open(self._directory, flags))
         try:
             fcntl.flock(descriptor, fcntl.LOCK_EX)
             yield
         finally:
-            os.close(descriptor)
+            forking.close_lock(descriptor)
 
     def _needs_new_file(self, end: _TrailEnd, now_ms: int) -> bool:
         """Return whether to begin a new file, because the current one is too large or too old.

@@ -16,7 +16,7 @@ from importlib import import_module
 from typing import Any
 from urllib.parse import quote, urlencode
 
-from ciphermq._common import arguments
+from ciphermq._common import arguments, forking
 from ciphermq.client.database import failures, private_attributes
 from ciphermq.client.database.engines import engine_of
 from ciphermq.client.database.login import DatabaseLogin
@@ -188,6 +188,7 @@ class ApplicationPool:
         """If the application's psycopg pool is closed, open it for the duration of the block. A
         pool that was created at import, before there was an event loop, is typically still closed.
         """
+        forking.watch_for_orphans()  # a job may fork before any handler has had a connection
         pool = self._psycopg_pool
         if pool is None or not pool.closed:
             yield

@@ -381,6 +381,7 @@ class PostgresDatabase(ServiceDatabase):
             db = stack.enter_context(borrowed.transaction())
             if alone:
                 APPLICATION.ask(db, _ONE_AT_A_TIME)
+                borrowed.keep_from_orphans()
                 stack.enter_context(self.enclosing(borrowed))
             yield db
 
@@ -397,6 +398,7 @@ class PostgresDatabase(ServiceDatabase):
                 async with borrowed.transaction_async() as db:
                     if alone:
                         await APPLICATION.ask_async(db, _ONE_AT_A_TIME)
+                        borrowed.keep_from_orphans()
                     with self.enclosing(borrowed) if alone else nullcontext():
                         yield db
 

@@ -22,7 +22,7 @@ from typing import Any, Final
 
 import asyncpg
 
-from ciphermq._common import clock
+from ciphermq._common import clock, forking
 from ciphermq._common.background import restarting
 from ciphermq._common.telemetry import get_logger
 from ciphermq.client.database import failures, guard_hooks, private_attributes, shortage
@@ -89,6 +89,7 @@ class _Session(PooledSession):
         self.returned_at = 0.0
         self.socket = sockets.duplicate(descriptor)
         """A duplicate of the socket, because the driver may close its descriptor at any time."""
+        forking.keep_descriptor_from_orphans(descriptor)  # a job's child may use its `db`
 
     def borrow(self) -> None:
         self.has_begun = False

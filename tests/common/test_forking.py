@@ -1,0 +1,50 @@
+"""A forked child keeps none of its parent's locks and ports."""
+
+from __future__ import annotations
+
+import fcntl
+import os
+from contextlib import ExitStack
+
+import pytest
+
+from ciphermq._common.audit.files import TrailFiles
+from ciphermq.errors import TableInUse
+from ciphermq.testing.processes import free_port
+from ciphermq.transport import sockets
+from support.forked_child import idle_child
+
+
+@pytest.mark.needs("tables")
+@pytest.mark.parametrize("is_new", [True, False])
+def test_a_child_neither_keeps_nor_ends_the_lock_of_a_tables_writer(tmp_path, is_new):
+    from ciphermq.tables import LAYOUTS, create_table, open_table
+
+    path = tmp_path / "table"
+    table = create_table(path, next(iter(LAYOUTS)), slots=64, key_size=8, value_size=8)
+    table.checkpoint(b"note")
+    if not is_new:
+        table.close()
+        table, _ = open_table(path)
+    with idle_child():
+        with pytest.raises(TableInUse):
+            open_table(path)
+        table.close()
+        open_table(path)[0].close()
+
+
+def test_a_child_keeps_no_lock_on_an_audit_trail(tmp_path):
+    with ExitStack() as stack:
+        with TrailFiles(tmp_path, most_bytes=2**30, keep_days=1)._locked():
+            stack.enter_context(idle_child())
+        descriptor = os.open(tmp_path, os.O_RDONLY)
+        stack.callback(os.close, descriptor)
+        fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+
+
+def test_a_child_keeps_no_port_of_a_broker_in_its_parents_process():
+    where = "127.0.0.1", free_port()
+    with sockets.listen(where) as listener, idle_child():
+        listener.close()
+        with sockets.listen(where) as successor:
+            assert successor.getsockname() == where
