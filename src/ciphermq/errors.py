@@ -622,12 +622,18 @@ class SegmentDropped(JournalError):
 class CatalogError(CipherMQError):
     """The catalog of public keys and metadata can't be read or written."""
 
+    is_outage: bool = False
+    """Whether PostgreSQL is down or not ready, so that waiting may help."""
+
 
 class ClusterError(CipherMQError):
     """The RabbitMQ cluster that holds the queues can't be used.
 
     The message names the address and the reason.
     """
+
+    is_outage: bool = False
+    """Whether no node could be reached, so that waiting may help."""
 
 
 class AuditError(CipherMQError):

@@ -8,6 +8,7 @@ from contextlib import suppress
 from typing import Final
 
 _SOCKET_VARIABLE: Final = "NOTIFY_SOCKET"
+_PID_VARIABLE: Final = "SYSTEMD_EXEC_PID"
 
 
 def is_listening() -> bool:
@@ -17,7 +18,13 @@ def is_listening() -> bool:
 
 def has_started_this_process() -> bool:
     """Return whether this process is a unit's own command, and not merely a descendant of one."""
-    return os.environ.get("SYSTEMD_EXEC_PID") == str(os.getpid())
+    return os.environ.get(_PID_VARIABLE) == str(os.getpid())
+
+
+def supervises_this_process() -> bool:
+    """Return whether systemd decides what happens when this process ends."""
+    # Before version 248, systemd doesn't say which process it has started.
+    return has_started_this_process() if _PID_VARIABLE in os.environ else is_listening()
 
 
 def notify(state: str) -> None:

@@ -23,6 +23,7 @@ from ciphermq.server.storage import presence
 from ciphermq.server.storage.move_note import MoveFile, MoveNote, MoveStep
 from ciphermq.server.storage.presence import server_present
 from ciphermq.testing.processes import TemporaryDeployment, free_port
+from support.user.systemd import notification_socket
 
 pytestmark = pytest.mark.extended
 
@@ -180,6 +181,20 @@ def test_a_start_with_the_former_engine_lets_the_command_ask_again(
         engine.move(config=stopped.config)
     assert checks.called
     assert server.running
+
+
+@pytest.mark.usefixtures("checks")
+def test_a_move_under_systemd_does_not_wait_for_a_cluster_that_is_down(
+    stopped: StoppedServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.delenv("SYSTEMD_EXEC_PID", raising=False)
+    with notification_socket(90) as notifications:
+        stopped.stage.broker({"NOTIFY_SOCKET": notifications.getsockname()})
+        assert notifications.recv(4096) == b"READY=1"
+        stopped.name_a_cluster()
+        with pytest.raises(PreconditionFailed, match=r"127\.0\.0\.1"):
+            engine.move(config=stopped.config)
+        assert notifications.recv(4096) == b"READY=1"
 
 
 @pytest.mark.parametrize("step", [MoveStep.STOPPING, MoveStep.MOVING, None])

@@ -1,4 +1,4 @@
-"""Reads a unit file, after systemd has checked it."""
+"""Reads a unit file, after systemd has checked it, and receives a process's notifications."""
 
 from __future__ import annotations
 
@@ -8,7 +8,11 @@ import pwd
 import re
 import shlex
 import shutil
+import socket
 import subprocess
+import tempfile
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
 USER = pwd.getpwuid(os.getuid()).pw_name
@@ -26,6 +30,18 @@ def verified(path: Path) -> configparser.SectionProxy:
     parser.optionxform = str  # type: ignore[assignment, method-assign]
     parser.read(path)
     return parser["Service"]
+
+
+@contextmanager
+def notification_socket(timeout: float) -> Iterator[socket.socket]:
+    """Listen as systemd does. The socket's name is the value for NOTIFY_SOCKET."""
+    with (
+        tempfile.TemporaryDirectory(dir="/tmp") as directory,  # a socket's path must be short
+        socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as listener,
+    ):
+        listener.bind(f"{directory}/notify")
+        listener.settimeout(timeout)
+        yield listener
 
 
 def environment_of(path: Path) -> dict[str, str]:

@@ -12,12 +12,13 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
-from ciphermq._common import systemd
 from ciphermq._common.background import restarting
 from ciphermq._common.signals import SAME_REQUEST, handling_then_ignoring
 from ciphermq._common.terminal import has_terminal
+from ciphermq.cli.broker.supervised_start import SupervisedStart
 from ciphermq.cli.common.loop import run
 from ciphermq.cli.common.output import print_json
+from ciphermq.errors import CipherMQError
 from ciphermq.server.assembly import assemble
 from ciphermq.server.journal import OsFiles
 from ciphermq.server.journal.reserve import free_space_for_start
@@ -44,16 +45,24 @@ def serve(
     continues with its former settings.
 
     If `attended` is true, the broker stops when its terminal is closed. Any error that keeps the
-    broker from starting or running is raised.
+    broker from starting or running is raised, unless `SupervisedStart` retries after it.
     """
     # During a restart, this holds the previous settings, as a fallback until the new broker is
     # ready.
     former: list[ServerSettings] = []
     with server_present(settings.storage.directory):
         while True:
+            # A move doesn't wait for its new engine, because the former one can serve the clients.
+            start = SupervisedStart(may_wait=settings.database is not None and not former)
             try:
                 serving = _serve(
-                    settings, logs, config, as_json=as_json, attended=attended, ready=former.clear
+                    settings,
+                    logs,
+                    config,
+                    start,
+                    as_json=as_json,
+                    attended=attended,
+                    ready=former.clear,
                 )
                 with free_space_for_start(OsFiles(), settings.storage.journal_directory):
                     if not run(serving):
@@ -71,6 +80,7 @@ async def _serve(
     settings: ServerSettings,
     logs: Logging,
     config: Path,
+    start: SupervisedStart,
     *,
     as_json: bool,
     attended: bool,
@@ -103,7 +113,7 @@ async def _serve(
         ready()
         _tune_gc()
         _print_ready(where, broker.zmq_where, broker.web.where, as_json=as_json)
-        systemd.notify("READY=1")
+        start.report_listening()
         file = MoveFile(settings.storage.move_path)
         watching.append(
             loop.create_task(
@@ -114,20 +124,27 @@ async def _serve(
         others.append(loop.create_task(restarting(broker.context.lost_names.keep_list, listed)))
         others.append(loop.create_task(warn_of_the_other_engine(settings)))
 
-    await check_before_start(settings, config)
-    # Handle SIGHUP before the files are read, so that a signal during that time is not lost.
-    with handling_then_ignoring(signal.SIGHUP, hung_up):
-        broker = assemble(settings, logs, config)
-        if broker.move is not None:
-            # A move to RabbitMQ ends by removing the journal. The marker files must then stop
-            # naming it, or a copy of this server's directory would take the journal for lost.
-            broker.move.on_emptied = record_marker
+    while not stop.is_set():
         try:
-            await broker.run(ready=serves, stop=stop)
-            return not asked and any(each.done() for each in watching)
+            await check_before_start(settings, config)
+            # Handle SIGHUP before the files are read, so that a signal in that time is not lost.
+            with handling_then_ignoring(signal.SIGHUP, hung_up):
+                broker = assemble(settings, logs, config)
+                if broker.move is not None:
+                    # A move to RabbitMQ ends by removing the journal. The marker files must then
+                    # stop naming it, or a copy of this server's directory would take the journal
+                    # for lost.
+                    broker.move.on_emptied = record_marker
+                await broker.run(ready=serves, stop=stop)
+                return not asked and any(each.done() for each in watching)
+        except CipherMQError as error:
+            if not start.retries_after(error):
+                raise
+            await start.wait(error, stop)
         finally:
             for each in [*watching, *others]:
                 each.cancel()
+    return False
 
 
 def _tune_gc() -> None:

@@ -17,7 +17,8 @@ Wants=network-online.target
 StartLimitIntervalSec=0
 
 [Service]
-# The start is complete when the broker listens. After a crash, it may first read a long journal.
+# The start is complete when the broker listens, or finds its PostgreSQL or RabbitMQ down and waits.
+# After a crash, the broker may first read a long journal.
 Type=notify
 TimeoutStartSec=infinity
 User={user}

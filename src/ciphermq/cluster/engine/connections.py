@@ -181,6 +181,7 @@ class ClusterConnection:
         )
         trying: dict[asyncio.Task[NodeConnection], int] = {}
         reasons = []
+        is_outage = True
         try:
             while left or trying:
                 if left:
@@ -198,13 +199,16 @@ class ClusterConnection:
                     except FAILURES as error:
                         node = nodes[trying.pop(task) % len(nodes)]
                         reasons.append(f"{format_address(node)}: {self._explain(error)}")
+                        is_outage = is_outage and _is_outage(error)
                     else:
                         self._next = trying.pop(task)
                         return connected
         finally:
             for task in trying:
                 self._discard(task)
-        raise ClusterError(f"no RabbitMQ node lets this server in: {'; '.join(reasons)}")
+        failure = ClusterError(f"no RabbitMQ node lets this server in: {'; '.join(reasons)}")
+        failure.is_outage = is_outage
+        raise failure
 
     def _discard(self, connecting: asyncio.Task[NodeConnection]) -> None:
         """Cancel a connection attempt, and abort the connection if it is made all the same."""
@@ -284,18 +288,17 @@ class ClusterConnection:
     def _explain(self, error: BaseException) -> str:
         """Explain why connecting failed and what to do about it, without showing the password."""
         options = self._options
-        while isinstance(error.__cause__, OSError):
-            error = error.__cause__
+        error = _first_cause(error)
         said = str(error)
         # If RabbitMQ refuses the virtual host, aiormq reports only that, and drops RabbitMQ's
         # reason. So our message names both possible causes.
-        if "vhost" in said or "Connection.OpenOk" in said:
+        if _refuses_vhost(error):
             return (
                 f"the virtual host {options.vhost!r} is missing there, or the user "
                 f"{options.user!r} has no permission for it (`rabbitmqctl add_vhost`, "
                 "`rabbitmqctl set_permissions`)"
             )
-        if "ACCESS_REFUSED" in said:
+        if _refuses_login(error):
             return f"the log-in of the user {options.user!r} was refused: check its password"
         match error:
             case TimeoutError():
@@ -313,3 +316,23 @@ class ClusterConnection:
             case _:
                 secret = options.password
                 return (said.replace(secret, "(hidden)") if secret else said) or repr(error)
+
+
+def _first_cause(error: BaseException) -> BaseException:
+    while isinstance(error.__cause__, OSError):
+        error = error.__cause__
+    return error
+
+
+def _refuses_vhost(error: BaseException) -> bool:
+    return "vhost" in str(error) or "Connection.OpenOk" in str(error)
+
+
+def _refuses_login(error: BaseException) -> bool:
+    return "ACCESS_REFUSED" in str(error)
+
+
+def _is_outage(error: BaseException) -> bool:
+    """Return whether a failure to connect may end without a change to settings or permissions."""
+    error = _first_cause(error)
+    return not (isinstance(error, ssl.SSLError) or _refuses_vhost(error) or _refuses_login(error))

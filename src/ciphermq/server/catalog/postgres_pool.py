@@ -116,7 +116,9 @@ class PostgresPool:
         try:
             await self._primary.start()
             if self._primary.failures:
-                raise CatalogError(f"{self.where}: {self.outage}")
+                failure = CatalogError(f"{self.where}: {self.outage}")
+                failure.is_outage = all(map(_is_outage, self._primary.failures.values()))
+                raise failure
             self._pool = await asyncpg.create_pool(
                 connect=self._connect_for_pool,
                 reset=_nothing_to_reset,
@@ -261,7 +263,9 @@ class PostgresPool:
 
     def failed(self, error: BaseException) -> CatalogError:
         """Return the error for a failure, with the database's address."""
-        return CatalogError(f"{self.where}: {self.explain(error)}")
+        failure = CatalogError(f"{self.where}: {self.explain(error)}")
+        failure.is_outage = _is_outage(error)
+        return failure
 
     def explain(self, error: BaseException) -> str:
         """Return what went wrong and what to do, without the password."""
@@ -299,6 +303,22 @@ async def _behind_a_pooler(options: dict[str, Any]) -> bool:
 
 async def _nothing_to_reset(_connection: object) -> None:
     """Skip asyncpg's reset of a released connection: our statements leave no session state."""
+
+
+def _is_outage(error: BaseException) -> bool:
+    """Return whether `error` may end without a change to the settings or the database's rights."""
+    match error:
+        case ssl.SSLError() | ValueError():
+            return False
+        case OSError():
+            return "rejected SSL" not in str(error)
+        case asyncpg.ProtocolViolationError():
+            # A pooler uses this error both for a refused log-in and for a database that is down.
+            return not any(words in str(error) for words in ("authentication failed", "no such"))
+        case asyncpg.OperatorInterventionError() | asyncpg.TooManyConnectionsError():
+            return True  # the database is starting, stopping or crowded
+        case _:
+            return isinstance(error, _BROKEN)
 
 
 def _explain(error: BaseException) -> str:
