@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import os
 import shlex
 import shutil
@@ -17,6 +18,7 @@ import pytest
 
 from ciphermq.cli.main import run
 from ciphermq.cli.systemd import changeable_code, units
+from ciphermq.cli.systemd.database_handover import DatabaseHandover
 from ciphermq.testing.processes import CommandProcess, free_port
 from support.queues.deployment import make_deployment
 from support.user.systemd import USER
@@ -42,6 +44,24 @@ def top(monkeypatch):
         monkeypatch.setenv("CIPHERMQ_HOME", str(top / "deployment"))
         monkeypatch.setenv("XDG_CONFIG_HOME", str(top / "config"))
         yield top
+
+
+@pytest.fixture
+def systemctl(top, monkeypatch):
+    """A script in the place of systemctl, so that ``--now`` takes each step but starts nothing."""
+    script = top / "bin/systemctl"
+    script.parent.mkdir()
+    script.write_text("#!/bin/sh\n")
+    script.chmod(0o755)
+    monkeypatch.setenv("PATH", str(script.parent), prepend=os.pathsep)
+    # The tests' Python may be in a home directory, which the unit's user can't enter.
+    monkeypatch.setattr(units, "unreachable", lambda *_, **__: None)
+    return script
+
+
+def make_service_database(name):
+    with closing(sqlite3.connect(name)) as db:
+        db.execute("CREATE TABLE ciphermq_outbox (id)")
 
 
 def install(top, program, user=USER):
@@ -167,7 +187,7 @@ def test_a_repeated_installation_replaces_the_running_process(top, capsys, progr
 @as_root
 @pytest.mark.extended
 @pytest.mark.parametrize("end", [CommandProcess.stop, CommandProcess.kill])
-def test_the_units_users_get_what_root_has_left_from_its_trials(top, capsys, monkeypatch, end):
+def test_the_units_users_get_what_root_has_left_from_its_trials(top, systemctl, monkeypatch, end):
     subprocess.run(["chown", "-R", "nobody", "."], check=True)
     variables = {"CIPHERMQ_HOME": f"{top}/deployment", "CIPHERMQ_LOGGING__DIRECTORY": f"{top}/logs"}
     trials = [
@@ -183,8 +203,7 @@ def test_the_units_users_get_what_root_has_left_from_its_trials(top, capsys, mon
         db.execute("CREATE TABLE secrets (text)")
 
     monkeypatch.setenv("CIPHERMQ_LOGGING__DIRECTORY", f"{top}/logs")
-    assert install(top, BROKER, "daemon") == install(top, "billing", "nobody") == 0
-    give_files(capsys)
+    assert install(top, f"{BROKER} --now", "daemon") == install(top, "billing --now", "nobody") == 0
     for pattern, owner in {
         "logs/*": "daemon",
         "deployment/server/**/*": "daemon",
@@ -205,42 +224,100 @@ def test_the_units_users_get_what_root_has_left_from_its_trials(top, capsys, mon
         "CREATE TABLE django_migrations AS SELECT 'ciphermq' AS app, '0001_initial' AS name",
     ],
 )
-def test_a_service_gets_its_database_with_all_lock_files(top, capsys, owner, statement):
+def test_a_service_gets_its_database_with_all_lock_files(top, systemctl, owner, statement):
     with closing(sqlite3.connect("db.sqlite3")) as db:
         db.execute(statement)
     for suffix in ("relay", "claims", "handlers"):
         Path(f"db.sqlite3.{suffix}").touch(0o600)
     shutil.chown(".", "nobody")
     shutil.chown("db.sqlite3", owner)
-    assert install(top, "billing", "nobody") == 0
-    give_files(capsys)
+    assert install(top, "billing --now", "nobody") == 0
     assert {path.owner() for path in Path().glob("db.*")} == {"nobody"}
 
 
 @as_root
 @pytest.mark.parametrize("owner", ["root", "nobody"])
-def test_root_keeps_a_secret_that_is_named_like_a_databases_file(top, capsys, owner):
-    with closing(sqlite3.connect("app.db")) as db:
-        db.execute("CREATE TABLE ciphermq_outbox (id)")
+def test_root_keeps_a_secret_that_is_named_like_a_databases_file(top, systemctl, owner):
+    make_service_database("app.db")
     for suffix in ("-wal", "-shm", "-journal", ".lock", ".relay", ".claims", ".handlers"):
         Path(f"app.db{suffix}").write_text("PASSWORD=secret\n")
     shutil.chown(".", "nobody")
     shutil.chown("app.db", owner)
-    assert install(top, "billing", "nobody") == 0
-    give_files(capsys)
+    assert install(top, "billing --now", "nobody") == 0
     assert {path.owner() for path in Path().glob("app.db?*")} == {"root"}
 
 
 @as_root
-def test_root_keeps_another_database_although_the_users_file_names_our_tables(top, capsys):
+def test_root_keeps_another_database_although_the_users_file_names_our_tables(top, systemctl):
     with closing(sqlite3.connect("unrelated.db")) as db:
         db.execute("CREATE TABLE secrets (text)")
     Path("unrelated.db-journal").write_bytes(bytes(8) + b"ciphermq_outbox")
     for name in (".", "unrelated.db-journal"):
         shutil.chown(name, "nobody")
-    assert install(top, "billing", "nobody") == 0
-    give_files(capsys)
+    assert install(top, "billing --now", "nobody") == 0
     assert Path("unrelated.db").owner() == "root"
+
+
+@as_root
+def test_without_now_roots_database_is_named_in_a_warning_and_in_no_command(top, capsys):
+    make_service_database("app.db")
+    shutil.chown(".", "nobody")
+    assert install(top, "billing", "nobody") == 0
+    said = capsys.readouterr()
+    assert "app.db" not in said.out
+    assert "app.db" in said.err
+    assert Path("app.db").owner() == "root"
+
+
+@as_root
+def test_a_database_is_checked_only_after_the_former_unit_has_stopped(top, systemctl):
+    make_service_database("app.db")
+    Path("app.db.lock").touch()
+    Path("secret").write_text("PASSWORD=secret\n")
+    shutil.chown(".", "nobody")
+    assert install(top, "billing", "root") == 0
+    systemctl.write_text("#!/bin/sh\n[ $1 != stop ] || mv secret app.db.lock\n")
+    assert install(top, "billing --now", "nobody") == 0
+    assert Path("app.db").owner() == "nobody"
+    assert Path("app.db.lock").owner() == "root"
+
+
+def hand_over_with_a_rename(moment, source, target):
+    """Rename a file before the handover's system call number `moment`, if there are so many."""
+    calls = itertools.count()
+
+    def before_call(_frame, event, function):
+        if event == "c_call" and function.__module__ == "posix" and next(calls) == moment:
+            source.rename(target)
+
+    sys.setprofile(before_call)
+    try:
+        DatabaseHandover("nobody").run()
+    finally:
+        sys.setprofile(None)
+
+
+@as_root
+@pytest.mark.parametrize("name", ["app.db", "app.db.lock"])
+@pytest.mark.parametrize("bring", [os.rename, os.link, os.symlink])
+def test_root_keeps_a_secret_that_replaces_a_databases_file_at_any_moment(top, bring, name):
+    make_service_database(top / "template.db")
+    shutil.chown(".", "nobody")
+    replacement = top / "replacement"
+    for moment in itertools.count():
+        for file in Path().iterdir():
+            file.unlink()
+        shutil.copy(top / "template.db", "app.db")
+        Path("app.db.lock").touch()
+        with (top / "secret").open("wb", buffering=0) as secret:
+            secret.write(b"PASSWORD=secret\n")
+            bring(secret.name, replacement)
+            hand_over_with_a_rename(moment, replacement, name)
+            assert os.fstat(secret.fileno()).st_uid == 0, moment
+        if replacement.exists():
+            break
+    assert moment > 10
+    assert Path(name).owner() == "nobody"
 
 
 @pytest.mark.parametrize("program", ["billing", BROKER])

@@ -8,14 +8,12 @@ from __future__ import annotations
 
 import os
 import re
-import stat
 from importlib.machinery import PathFinder
 from importlib.util import find_spec
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from ciphermq._common.hints import shell_words
-from ciphermq._common.limits import MIB
 from ciphermq.cli.common import passphrases
 from ciphermq.cli.systemd import key_search, release_links, units
 from ciphermq.errors import IdentityNotFound, UsageError
@@ -63,27 +61,6 @@ ReadWritePaths={writable}
 [Install]
 WantedBy=multi-user.target
 """
-
-_BEGINNINGS: Final = {
-    "": rb"SQLite format 3\0",
-    "-wal": rb"\Z|\x37\x7f\x06[\x82\x83]",
-    "-shm": rb"\Z|\0{3}|\x18\xe2\x2d|\0\x2d\xe2",
-    "-journal": rb"\Z|\0{8}|\xd9\xd5\x05\xf9",
-    ".relay": rb"\Z|\d+ (\S+ )?\(",
-    ".lock": rb"\Z",
-    ".claims": rb"\Z",
-    ".handlers": rb"\Z",
-}
-"""The suffix of each file of a database, with a pattern for how that file begins: with a magic
-number of SQLite, with the relay's note, or with nothing. The name alone proves nothing, because the
-directory's owner can give any name to one of root's secret files there.
-"""
-_SERVICE_MARK: Final = re.compile(rb"ciphermq(_|0001_initial)")
-"""The start of a table's name, or Django's record of our first migration. On SQLite, Django's
-`migrate` leaves only that record, because the service creates its tables itself.
-"""
-_SCHEMA_BYTES: Final = 16 * MIB
-"""How much of a SQLite file is searched for `_SERVICE_MARK`."""
 
 
 def make_unit(
@@ -154,7 +131,7 @@ def make_unit(
         owned=owned,
         needed=[*owned, directory / "*"],
         foreign_keys=_foreign_keys(keys, user),
-        databases=_databases_left_by_root() if units.owner(directory) == user != "root" else (),
+        gets_databases=units.owner(directory) == user != "root",
     )
 
 
@@ -212,51 +189,6 @@ def _foreign_keys(own: IdentityDirectory, user: str) -> list[Path]:
         else:
             found.append(directory)
     return found
-
-
-def _databases_left_by_root() -> list[str]:
-    """Return the names of services' SQLite files in the current directory that belong to root.
-
-    Root creates such files when it tries a service by hand, and no other user can open them. If
-    the database already belonged to the directory's owner, root has still created its lock files.
-    """
-    roots = _files_of(0)
-    files = roots | _files_of(Path().stat().st_uid)
-    found = []
-    for name in sorted(files):
-        if not _begins_as(name, ""):
-            continue
-        parts = {name + end for end in _BEGINNINGS if name + end in files and _begins_as(name, end)}
-        # The user could plant the mark in a file of its own, in order to get root's database.
-        trusted = parts & roots if name in roots else parts
-        # Search the bytes, because opening the database would create further files.
-        if any(_SERVICE_MARK.search(_head(part, _SCHEMA_BYTES)) for part in trusted):
-            found += sorted(parts & roots)
-    return found
-
-
-def _begins_as(database: str, suffix: str) -> bool:
-    return re.match(_BEGINNINGS[suffix], _head(database + suffix, 100)) is not None
-
-
-def _files_of(uid: int) -> set[str]:
-    return {file.name for file in Path().iterdir() if _is_file_of(uid, file)}
-
-
-def _is_file_of(uid: int, file: Path) -> bool:
-    try:
-        status = file.lstat()
-    except OSError:
-        return False
-    return stat.S_ISREG(status.st_mode) and status.st_uid == uid and status.st_nlink == 1
-
-
-def _head(name: str, size: int) -> bytes:
-    try:
-        with Path(name).open("rb") as file:
-            return file.read(size)
-    except OSError:
-        return b""
 
 
 def _find_package(target: str, directory: Path) -> str:

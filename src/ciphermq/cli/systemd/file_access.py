@@ -97,10 +97,6 @@ def _access_steps(unit: units.Unit, opened: Sequence[Path]) -> list[str]:
         steps.append(f"install -d -m 700 -o {shell_words(user)} {shell_words(*new)}")
     if old := [str(path) for path in unit.owned if path.exists()]:
         steps.append(f"chown -R {shell_words(user)}: {shell_words(*old)}")
-    if unit.databases:
-        # The user could replace a file, or a directory on its path, with a link to one of root's
-        # files. So name the files without a path, and follow no link.
-        steps.append(f"chown -h {shell_words(user)}: -- {shell_words(*unit.databases)}")
     if unit.guarded is not None:
         guarded = shell_words(unit.guarded)
         steps += [f"chown root {guarded}", f"chmod 640 {guarded}"]

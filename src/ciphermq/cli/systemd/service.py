@@ -16,6 +16,7 @@ from ciphermq._common.hints import shell_words
 from ciphermq.cli.common.identities import BrokerUrlOption, MountsOption
 from ciphermq.cli.common.options import HomeOption, home_directory
 from ciphermq.cli.systemd import application_unit, broker_unit, file_access, renewal_timer, units
+from ciphermq.cli.systemd.database_handover import DatabaseHandover
 from ciphermq.errors import Unfinished, UsageError
 
 _UNITS: Final = Path("/etc/systemd/system")
@@ -27,6 +28,9 @@ _OWN_OPTIONS: Final = {
 }
 """CipherMQ's own programs, each with the options that it takes besides the common ones."""
 _SERVICE_OPTIONS: Final = {"--url", "--passphrase-file"}
+
+_Step = str | DatabaseHandover
+"""A shell command, or work that no shell command can do safely."""
 
 
 class UnitMaker(Protocol):
@@ -213,7 +217,7 @@ def _unit_files(made: Sequence[units.Unit]) -> dict[str, str]:
     return files
 
 
-def _install(files: dict[str, str], directory: Path, steps: Sequence[str], *, now: bool) -> None:
+def _install(files: dict[str, str], directory: Path, steps: Sequence[_Step], *, now: bool) -> None:
     """Write the unit files and print the steps that start them. With `now`, run the steps too."""
     if sys.platform != "linux" and directory == _UNITS:
         raise UsageError("this system has no systemd: run `ciphermq server` in a terminal instead")
@@ -222,9 +226,14 @@ def _install(files: dict[str, str], directory: Path, steps: Sequence[str], *, no
     paths = " and ".join(str(directory / file) for file in files)
     print(f"Wrote {paths}. {'Starting' if now else 'Start'} it:\n")
     for step in steps:
-        print(f"  {step}", flush=True)
-        if now:
-            _run(step)
+        if isinstance(step, str):
+            print(f"  {step}", flush=True)
+            if now:
+                _run(step)
+        elif now:
+            step.run()
+        else:
+            step.warn_if_needed()
 
 
 def _run(step: str) -> None:
@@ -284,9 +293,9 @@ def _warn_of_twin(unit: units.Unit, directory: Path) -> None:
             )
 
 
-def _steps(made: Sequence[units.Unit], directory: Path, *, installs: bool) -> list[str]:
-    """Return the shell commands that root runs after the units were written to `directory`."""
-    steps = []
+def _steps(made: Sequence[units.Unit], directory: Path, *, installs: bool) -> list[_Step]:
+    """Return the steps that root takes after the units were written to `directory`."""
+    steps: list[_Step] = []
     replaced = []
     for unit in made:
         if former := units.read(directory / f"{unit.name}.service"):
@@ -295,10 +304,11 @@ def _steps(made: Sequence[units.Unit], directory: Path, *, installs: bool) -> li
                 # The running process needs its files until it ends, and may create further ones.
                 steps.append(f"systemctl stop {shell_words(unit.name)}")
         steps += file_access.steps_for(unit, installs=installs)
+    steps += [DatabaseHandover(unit.user) for unit in made if unit.gets_databases]
     return [*dict.fromkeys(steps), *_start([unit.name for unit in made], replaced)]
 
 
-def _start(names: Sequence[str], replaced: Sequence[str] = ()) -> list[str]:
+def _start(names: Sequence[str], replaced: Sequence[str] = ()) -> list[_Step]:
     steps = ["systemctl daemon-reload"]
     if replaced:
         # `enable --now` leaves a running unit alone, with its former code and options.

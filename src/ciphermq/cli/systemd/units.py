@@ -35,8 +35,8 @@ class Unit(NamedTuple):
     """A file in one of the `owned` directories that the user may only read."""
     foreign_keys: Sequence[Path] = ()
     """The directories within `owned` that hold keys which the user must not get."""
-    databases: Sequence[str] = ()
-    """The names of root's files in the current directory that must belong to the user."""
+    gets_databases: bool = False
+    """Whether the user gets the SQLite files that root has left in the current directory."""
 
 
 def warn(text: str) -> None:
