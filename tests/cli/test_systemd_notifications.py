@@ -52,10 +52,11 @@ def notifications():
 @pytest.fixture
 def start(tmp_path, notifications, monkeypatch):
     monkeypatch.chdir(tmp_path)
+    monkeypatch.delenv("SYSTEMD_EXEC_PID", raising=False)
     processes = []
 
     def start(*words, module="ciphermq", **variables):
-        variables["NOTIFY_SOCKET"] = "@" + notifications.getsockname()[1:].decode()
+        variables.setdefault("NOTIFY_SOCKET", "@" + notifications.getsockname()[1:].decode())
         log = tmp_path / "log"
         processes.append(
             CommandProcess("unit", words, log=log, environment=variables, module=module)
@@ -112,6 +113,41 @@ def test_a_service_that_fails_at_its_start_never_counts_as_started(
     notifications.setblocking(False)
     with pytest.raises(BlockingIOError):
         notifications.recv(100)
+
+
+@pytest.mark.parametrize(
+    ("variables", "status"), [({}, 1), ({"NOTIFY_SOCKET": ""}, 2), ({"SYSTEMD_EXEC_PID": "1"}, 2)]
+)
+def test_only_a_units_taken_metrics_port_gives_a_status_that_systemd_retries(
+    home, start, variables, status
+):
+    Path("billing.py").write_text(BILLING)
+    with socket.create_server(("127.0.0.1", 0)) as other_program:
+        address = f"127.0.0.1:{other_program.getsockname()[1]}"
+        service = start("run", "billing", "--http", address, CIPHERMQ_HOME=home, **variables)
+        assert service.wait(TIMEOUT) == status, service.output
+    assert address in service.output
+
+
+@pytest.mark.parametrize(
+    ("command", "source"),
+    [
+        ("ciphermq run billing", HTTP_VARIABLE),
+        ("ciphermq run billing --http localhost", "--http"),
+        pytest.param(
+            "django ciphermq_run billing --settings settings",
+            HTTP_VARIABLE,
+            marks=pytest.mark.needs("django"),
+        ),
+    ],
+)
+def test_the_error_for_a_malformed_metrics_address_names_its_source(home, start, command, source):
+    Path("billing.py").write_text(BILLING)
+    Path("settings.py").write_text('INSTALLED_APPS = ["ciphermq.django"]')
+    module, *words = command.split()
+    service = start(*words, module=module, CIPHERMQ_HOME=home, **{HTTP_VARIABLE: "9464"})
+    assert service.wait(TIMEOUT) != 0
+    assert source in service.output
 
 
 def test_a_services_address_does_not_disturb_the_broker(home, monkeypatch, capsys):

@@ -16,6 +16,14 @@ _ADDRESS: Final = re.compile(r"(?:\[([^]\s]+)\]|([^]:/\s]*)):([0-9]{1,5})")
 _LAST_PORT: Final = 65535
 
 
+def parse_address(address: str, setting: str = "http") -> tuple[str, int]:
+    """Return the host and port of ``HOST:PORT``, or raise a `UsageError` that names `setting`."""
+    found = _ADDRESS.fullmatch(str(address).strip())
+    if found is None or not 0 < int(found[3]) <= _LAST_PORT:
+        raise UsageError(f"{setting} is HOST:PORT, such as 127.0.0.1:9464, not {address!r}")
+    return found[1] or found[2], int(found[3])
+
+
 @asynccontextmanager
 async def serving_probes(
     address: str, why_not_ready: Callable[[], str | None], metrics: Callable[[], Awaitable[bytes]]
@@ -31,10 +39,7 @@ async def serving_probes(
             return text(HTTPStatus.OK, "ok")
         return text(HTTPStatus.NOT_FOUND, "Use /health/live, /health/ready or /metrics.")
 
-    found = _ADDRESS.fullmatch(str(address).strip())
-    if found is None or not 0 < int(found[3]) <= _LAST_PORT:
-        raise UsageError(f"http is HOST:PORT, such as 127.0.0.1:9464, not {address!r}")
-    server = HttpServer(found[1] or found[2], int(found[3]), answer)
+    server = HttpServer(*parse_address(address), answer)
     try:
         await server.start()
     except (ListenFailed, UnicodeError) as error:

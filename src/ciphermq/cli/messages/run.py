@@ -179,6 +179,7 @@ def run_service(
     from ciphermq.client.environment import IDENTITY_VARIABLE, URL_VARIABLE
     from ciphermq.client.identity.identity import Identity
 
+    check_http(http)
     # As in the Python API, an identity or URL that is passed to `Service` takes precedence over the
     # environment. Only an explicit option overrides it.
     who = _explicit_option(access.identity, IDENTITY_VARIABLE) or service._identity or service.name
@@ -191,6 +192,15 @@ def run_service(
     )
     with logging_to_stderr():
         loop.run_application(running)
+
+
+def check_http(address: str | None) -> None:
+    """Refuse a malformed address, and name the option or the variable that has set it."""
+    from ciphermq._common.http.probes import parse_address
+
+    if address is not None:
+        is_from_variable = _explicit_option(address, HTTP_VARIABLE) is None
+        parse_address(address, HTTP_VARIABLE if is_from_variable else "--http")
 
 
 def _explicit_option(value: str | None, variable: str) -> str | None:

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from ciphermq._common import systemd
 from ciphermq._common.signals import stopping_on_signals
+from ciphermq.errors import ListenFailed, UsageError
 
 if TYPE_CHECKING:
     from ciphermq.client.identity.identity import Identity
@@ -60,5 +61,11 @@ async def run_until_signal(
         runner.opened.add_done_callback(report_start)
         try:
             await runner.run(http)
+        except UsageError as error:
+            # The unit isn't restarted after the status of a `UsageError`. But a taken port may
+            # become free, and a network interface may get its address late in the boot.
+            if isinstance(error.__cause__, ListenFailed) and systemd.supervises_this_process():
+                raise ListenFailed(str(error)) from error
+            raise
         finally:
             timer.cancel()

@@ -14,7 +14,7 @@ from ciphermq._common import systemd
 from ciphermq.cli.common import loop
 from ciphermq.cli.common.forced_exit import forcing_exit_if_hung
 from ciphermq.cli.common.logs import logging_to_stderr, showing_application_log
-from ciphermq.cli.messages.run import HTTP_VARIABLE, load_service
+from ciphermq.cli.messages.run import HTTP_VARIABLE, check_http, load_service
 from ciphermq.cli.messages.supervised_run import run_until_signal
 from ciphermq.errors import CipherMQError
 
@@ -50,6 +50,7 @@ class RunCommand(BaseCommand):
         try:
             with showing_application_log(keeps_level=_has_root_level()):
                 loaded = load_service(service)
+                check_http(http)
                 with logging_to_stderr():
                     if systemd.is_listening():
                         loop.run_application(run_until_signal(loaded, http=http, url=url))
