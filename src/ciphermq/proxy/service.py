@@ -14,6 +14,15 @@ if TYPE_CHECKING:
 
 _METRICS_PORT: Final = 9419
 
+_SYSTEM_DIRECTORIES: Final = (
+    "/etc/default",
+    "/etc/opt",
+    "/usr/local/etc",
+    "/var/local",
+    "/var/opt",
+)
+"""The directories below the top level that are for all programs, and may still be empty."""
+
 _UNIT: Final = """\
 [Unit]
 Description=CipherMQ AMQP proxy
@@ -45,42 +54,56 @@ WantedBy=multi-user.target
 
 
 def _make_unit(*, name: str, user: str, config: Path | None) -> units.Unit:
-    path = Path(f"/var/lib/{name}/proxy.toml") if config is None else config.absolute()
+    state = Path("/var/lib", name)
+    path = state / "proxy.toml" if config is None else config.absolute()
     words = [
         *units.executable("ciphermq-proxy", "ciphermq.proxy.main"),
         *("--config", str(path), "--metrics", str(_METRICS_PORT)),
     ]
     # CONFIG SAVE replaces the file by renaming another, so the proxy must write to the directory.
     directory = path.resolve().parent
+    is_shared = _is_shared(directory, user)
+    is_own = not is_shared and _is_alone(path.resolve())
+    # Root may write almost everywhere, so root's permission doesn't show whose directory this is.
+    is_granted = not is_shared and user != "root" and units.may_write(user, directory)
+    is_writable = config is not None and (is_own or is_granted)
     text = _UNIT.format(
         user=user,
         name=name,
         command=units.command_line(words),
         protection=units.hardening([Path(words[0]), path]),
-        writable="" if config is None else f"ReadWritePaths={units.quoted(str(directory))}\n",
+        writable=f"ReadWritePaths={units.quoted(str(directory))}\n" if is_writable else "",
     )
     if config is None:
         return units.Unit(name, text, user)
-    if _has_own_directory(path.resolve()):
+    if is_own:
         return units.Unit(name, text, user, owned=[directory], needed=[path])
-    if not units.may_write(user, directory):
+    if not is_writable and not directory.is_relative_to(state):
         units.warn(
-            f"CONFIG SAVE will fail, because {user} can't write to {directory}: move {path.name} "
-            f"into a directory of its own, such as /etc/{name}"
+            f"CONFIG SAVE will fail, because the proxy may not write to {directory}: move "
+            f"{path.name} into a directory of its own, such as /etc/{name}"
         )
     return units.Unit(name, text, user, needed=[path])
 
 
-def _has_own_directory(config: Path) -> bool:
-    """Return whether the directory of `config` is new, or has only that file and files it names."""
-    directory = config.parent
+def _is_shared(directory: Path, user: str) -> bool:
+    """Return whether `directory` is for all programs even while it is empty, as /srv is."""
+    if str(directory) in _SYSTEM_DIRECTORIES:
+        return True
     try:
-        entries = list(directory.iterdir())
+        if units.owner(directory) == user != "root":
+            return False
+        return directory.parent == Path("/") or bool(directory.stat().st_mode & stat.S_ISVTX)
+    except OSError:
+        return False
+
+
+def _is_alone(config: Path) -> bool:
+    """Return whether the directory of `config` is new, or has only that file and files it names."""
+    try:
+        entries = list(config.parent.iterdir())
     except OSError as error:
         return isinstance(error, FileNotFoundError)
-    # A directory such as /srv or /var/tmp is for everybody, even while it is empty.
-    if directory.parent == Path("/") or directory.stat().st_mode & stat.S_ISVTX:
-        return False
     named = {config.name, *re.split(r"""["'/]""", units.read(config))}
     return all(each.is_file() and each.name in named for each in entries)
 
