@@ -181,13 +181,12 @@ def a_waiting_order_is_billed_after_ten_days_without_power(guest: Guest) -> None
 def a_power_cut_loses_no_order_and_bills_none_twice(guest: Guest) -> None:
     guest.run(
         "as_app -c 'import shop\nwhile True: shop.place_order(\"a lamp\")' &>/dev/null &",
-        "is_busy() { (($(query billing 'SELECT count(*) FROM invoices') > 10)); }",
-        "eventually is_busy",
+        "eventually has_more_than 10 invoices",
     )
     guest.control("cut")
     guest.control("boot", "+11 days 12:01")
     guest.run(
-        "(($(query shop 'SELECT count(*) FROM orders') > 10))",
+        "has_more_than 10 orders",
         "order_is_billed 'a candle'",
     )
 
@@ -202,7 +201,7 @@ def a_backup_is_restored_onto_a_new_server(guest: Guest) -> None:
     guest.replace("+20 days 12:01")  # the backup's CRL has expired by then
     guest.run("tar -xf /share/backup.tar -C /", *commands(PAGE, "Restore onto a new server"))
     guest.run(
-        "(($(query shop 'SELECT count(*) FROM orders') > 10))",
+        "has_more_than 10 orders",
         "order_is_billed 'a new server'",
         "ciphermq queues",
         "metrics 9464 | grep ciphermq_service_ready",

@@ -17,12 +17,17 @@ fails() { ! "$@"; }
 has_logged() { journalctl --quiet --boot --unit "$1" --grep "$2" >/dev/null; }
 pid_of() { systemctl show --value --property MainPID "$1"; }
 as_app() { runuser --user app -- /opt/ciphermq/bin/python "$@"; }
-query() { runuser --user app -- sqlite3 -cmd '.timeout 60000' "/srv/app/$1.db" "$2"; }
+
+# Runs SQL on the tables of both services. The waits call this often, so it opens no PAM session, as `runuser` would.
+query() {
+    setpriv --reuid app --regid app --clear-groups \
+        sqlite3 -init /dev/null -cmd '.timeout 60000' /srv/app/shop.db "ATTACH '/srv/app/billing.db' AS billing; $1"
+}
+
+has_more_than() { [[ $(query "SELECT count(*) > $1 FROM $2") == 1 ]]; }
 
 each_order_has_one_invoice() {
-    local orders
-    orders=$(query shop 'SELECT id FROM orders ORDER BY 1')
-    [[ $orders && $orders == "$(query billing 'SELECT order_id FROM invoices ORDER BY 1')" ]]
+    [[ $(query 'SELECT min(id IN (SELECT order_id FROM invoices) IS TRUE) AND count(*) = (SELECT count(*) FROM invoices) FROM orders') == 1 ]]
 }
 
 order_is_billed() {
@@ -39,4 +44,5 @@ metrics() {
 
 trap '(($? == 0)) || journalctl --boot --lines 80 --unit "ciphermq*"' EXIT
 cd /srv/app
+PS4='+ ${SECONDS}s '
 set -x
