@@ -7,10 +7,15 @@ count to this policy, so that they all decide alike.
 
 from __future__ import annotations
 
-from typing import NamedTuple
+from typing import Literal, NamedTuple
 
 from ciphermq._common import limits
 from ciphermq.protocol.ids import DEAD_PREFIX
+
+WaitsFor = Literal["retry", "worker", "nothing"]
+"""Why an unacked message waits in its consumer: for the retry of a failed message with its ordering
+key, or for a worker to reach it. A crash counts only against a message that waits for nothing.
+"""
 
 
 class Retry(NamedTuple):

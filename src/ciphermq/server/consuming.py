@@ -425,7 +425,7 @@ class ConsumerHandler:
     def note_waiting(self, frame: MarkWaiting) -> None:
         """Handle a MARK_WAITING; do nothing unless this connection holds that stored batch."""
         if frame.tag < FIRST_TAG and frame.tag in self._held:
-            self._context.engine.note_waiting(self, frame.tag, _bits(frame.bitmap))
+            self._context.engine.note_waiting(self, frame.tag, _bits(frame.bitmap), frame.waits_for)
 
     def _acked(
         self, number: int, settled: SentDelivery | None, outcome: asyncio.Future[None]

@@ -34,6 +34,7 @@ NAMES = {
     inspect.IntType: "int",
     inspect.StrType: "str",
     inspect.EnumType: "str",
+    inspect.LiteralType: "str",
     inspect.BytesType: "bin",
     inspect.BoolType: "bool",
     inspect.DictType: "map",

@@ -513,8 +513,8 @@ def test_crashes_count_only_against_messages_that_do_not_wait(is_superseded: boo
     _, connection = rig.consume(name="worker")
     *waiting, last = rig.deliveries()
     for held in waiting:
-        rig.broker.note_waiting(connection, held.tag, None)
-    rig.broker.note_waiting(connection, last.tag, 0b01)
+        rig.broker.note_waiting(connection, held.tag, None, "retry")
+    rig.broker.note_waiting(connection, last.tag, 0b01, "retry")
     if is_superseded:
         rig.consume(name="worker", credit=0)
     rig.broker.release(connection, rig.now, lost=True)
@@ -531,9 +531,25 @@ def test_a_candidate_that_only_waits_is_cleared_and_holds_up_nothing() -> None:
     rig.publish()
     _, connection = rig.consume()
     (held,) = rig.deliveries()
-    rig.broker.note_waiting(connection, held.tag, 0b01)
+    rig.broker.note_waiting(connection, held.tag, 0b01, "retry")
     assert not rig.deliveries()  # the delivery's other message is still a candidate
     rig.ack(held, 1)
     assert numbers(rig.deliveries()) == [2]
     rig.restart()
     assert die(rig) == [Lost(1, 0b01, False), Lost(2, 1, False)]
+
+
+def test_a_candidate_that_waits_for_a_worker_stays_isolated_and_is_blamed_only_once_read() -> None:
+    rig = Rig()
+    rig.queue()
+    rig.publish()
+    die(rig, 3)
+    rig.publish()
+    for reports, crashes in [(["worker"], 3), (["worker", "nothing"], 4)]:
+        _, connection = rig.consume()
+        (held,) = rig.deliveries()
+        for waits_for in reports:
+            rig.broker.note_waiting(connection, held.tag, None, waits_for)
+        assert not rig.deliveries()
+        rig.broker.release(connection, rig.now, lost=True)
+        assert held.entry.crashes == {crashes: 1}

@@ -45,6 +45,7 @@ from ciphermq.protocol.cmq2.frames import (
     Request,
     Return,
 )
+from ciphermq.protocol.retry_policy import WaitsFor
 from ciphermq.transport.dialler import dial
 from ciphermq.transport.frame_connection import FrameConnection
 from ciphermq.transport.options import LinkOptions
@@ -378,10 +379,12 @@ class BrokerConnection:
         """Return messages of a delivery to the queue; see `frames.Nack`."""
         self._nack(tag=tag, bitmap=bitmap, delay_ms=delay_ms, tried=tried)
 
-    def note_waiting(self, tag: int, bitmap: bytes) -> None:
-        """Report messages that only wait here, if the broker supports `frames.MarkWaiting`."""
+    def note_waiting(self, tag: int, bitmap: bytes, waits_for: WaitsFor) -> None:
+        """Report whether messages wait here, if the broker supports `frames.MarkWaiting`."""
         if self.alive and self.transport is not None and self.hello.takes_waiting:
-            self.transport.send(frames.MarkWaiting(tag=tag, bitmap=bitmap))
+            frame = frames.MarkWaiting(tag=tag, bitmap=bitmap, waits_for=waits_for)
+            # The work that begins now may crash this process before the event loop's next write.
+            self.transport.send(frame, urgent=waits_for == "nothing")
 
     def _nack(self, **members: Any) -> None:
         if not self.alive:

@@ -23,7 +23,7 @@ from ciphermq.errors import DuplicateConflict
 from ciphermq.protocol import bitmap, body, ids
 from ciphermq.protocol.bitmap import Bitmap, Levels
 from ciphermq.protocol.body import Messages
-from ciphermq.protocol.retry_policy import Reject, RetryPolicy
+from ciphermq.protocol.retry_policy import Reject, RetryPolicy, WaitsFor
 
 SCHEMA: Final = """
     CREATE TABLE ciphermq_inbox_pending (
@@ -397,7 +397,7 @@ class PendingDelivery:
             at = self._kept.now() + delay if delay else 0.0
             self._kept.deliver_at(at, self._seq, self._origin, bits)
 
-    def note_waiting(self, bits: Bitmap) -> None:
+    def note_waiting(self, bits: Bitmap, waits_for: WaitsFor) -> None:
         """Do nothing, because the broker no longer has these messages."""
 
     def release(self, bits: Bitmap) -> None:

@@ -27,6 +27,7 @@ from ciphermq.client.receiving.seen_numbers import Sighting
 from ciphermq.protocol import retry_policy, spans
 from ciphermq.protocol.bitmap import Bitmap
 from ciphermq.protocol.message import Payload
+from ciphermq.protocol.retry_policy import WaitsFor
 from ciphermq.protocol.topology import DeadInfo
 
 _FLUSHED_TOGETHER: Final = 8
@@ -69,8 +70,8 @@ class DeliveryHolder(Protocol):
     def release(self, bits: Bitmap) -> None:
         """Requeue these messages when the receiver stops, without counting a delivery attempt."""
 
-    def note_waiting(self, bits: Bitmap) -> None:
-        """Report that these unacked messages only wait, so that a crash is not their fault."""
+    def note_waiting(self, bits: Bitmap, waits_for: WaitsFor) -> None:
+        """Report whether these unacked messages only wait, so that a crash is not their fault."""
 
 
 class RunDelivery:
@@ -106,9 +107,9 @@ class RunDelivery:
         """See `DeliveryHolder.release`."""
         self.whole.release(bits << self.start)
 
-    def note_waiting(self, bits: Bitmap) -> None:
+    def note_waiting(self, bits: Bitmap, waits_for: WaitsFor) -> None:
         """See `DeliveryHolder.note_waiting`."""
-        self.whole.note_waiting(bits << self.start)
+        self.whole.note_waiting(bits << self.start, waits_for)
 
 
 BatchKey = tuple[str, str | None, bytes]

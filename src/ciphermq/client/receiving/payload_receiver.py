@@ -48,6 +48,7 @@ from ciphermq.errors import (
     WaitTimeout,
 )
 from ciphermq.protocol.bitmap import Bitmap
+from ciphermq.protocol.retry_policy import WaitsFor
 
 _CHUNKS_AT_ONCE: Final = 8
 """How many chunks of a large payload are requested at a time. Their 8 MB keep both the broker and
@@ -102,6 +103,10 @@ class ArrivalQueue:
         If this is true after `ready`, the first batch has a large payload that `fetch` must get.
         """
         return bool(self._arrived)
+
+    def queued(self) -> list[UnsealedBatch]:
+        """Return the batches that are queued here."""
+        return list(self._arrived)
 
     def ready(self, knows: Callable[[UnsealedBatch], bool]) -> list[UnsealedBatch]:
         """Remove and return the first batches that can be delivered now.
@@ -386,9 +391,9 @@ class FileDelivery:
         self._delivery.requeue_later(bits, delay=delay, tried=tried)
         self._assembly.close()
 
-    def note_waiting(self, bits: Bitmap) -> None:
+    def note_waiting(self, bits: Bitmap, waits_for: WaitsFor) -> None:
         """See `acks.DeliveryHolder`."""
-        self._delivery.note_waiting(bits)
+        self._delivery.note_waiting(bits, waits_for)
 
     def release(self, bits: Bitmap) -> None:
         """Release the message, and keep the file for the next receiver on this machine."""

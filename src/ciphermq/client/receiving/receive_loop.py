@@ -17,6 +17,7 @@ from typing import Any, Final
 
 from ciphermq._common import clock
 from ciphermq._common.background import restarting
+from ciphermq.client.receiving import waiting_reports
 from ciphermq.client.receiving.acks import DeliveryInfo
 from ciphermq.client.receiving.buffer import ReceiveBuffer
 from ciphermq.client.receiving.payload_receiver import ArrivalQueue, is_chunked
@@ -74,6 +75,8 @@ class ReceiveLoop:
         """
         self.timeout_held = False
         """Whether the receiver's `timeout` is stopped, because handlers still have work."""
+        self.unreported: Batches = []
+        """The opened redeliveries that `report_read` has yet to report as waiting."""
         self._known: Batches = []
         """The recently opened batches whose large payload need not be fetched, because a remote
         Inbox has them as done or refuses them.
@@ -125,6 +128,9 @@ class ReceiveLoop:
             with buffer.lock:
                 if ready := arrivals.ready(self.skips_payload):
                     buffer.add(self._wrap(ready))
+                    if self.source.feed.reports_waiting:
+                        opened = ready + arrivals.queued()
+                        self.unreported += [each for each in opened if each.origin.redelivered]
                 if buffer.unadmitted:
                     if buffer.background is not None:
                         return self._admit(buffer.background)
@@ -143,6 +149,11 @@ class ReceiveLoop:
         buffer.flush_acks()
         due = buffer.next_due()
         return self._receive(True, longest_wait if due is None else due, deadline)
+
+    def report_read(self) -> None:
+        """Tell the broker that the opened redeliveries have crashed nothing, and now only wait."""
+        waiting_reports.report(self._wrap(self.unreported), "worker")
+        self.unreported = []
 
     def hold_timeout(self, held: bool) -> None:
         """Stop the receiver's `timeout` while handlers have work (`held`), and restart it after."""
@@ -186,6 +197,8 @@ class ReceiveLoop:
 
     async def _fetch(self) -> None:
         if self._arrivals.waiting:
+            if self.source.feed.reports_waiting:
+                waiting_reports.report(self._arrivals.queued(), "nothing")
             await self._arrivals.fetch()
 
     async def _admit(self, background: BackgroundCommits) -> None:

@@ -26,6 +26,7 @@ from ciphermq.client.sync.handler_threads import HandlerThreads
 from ciphermq.client.sync.loop import Loop
 from ciphermq.errors import UsageError
 from ciphermq.protocol.bitmap import Bitmap
+from ciphermq.protocol.retry_policy import WaitsFor
 
 T = TypeVar("T")
 
@@ -529,8 +530,8 @@ class ThreadDelivery:
 
         self._call(requeue_later)
 
-    def note_waiting(self, bits: Bitmap) -> None:
-        self._call(self._delivery.note_waiting, bits)
+    def note_waiting(self, bits: Bitmap, waits_for: WaitsFor) -> None:
+        self._call(self._delivery.note_waiting, bits, waits_for)
 
     def release(self, bits: Bitmap) -> None:
         self._call(self._delivery.release, bits)

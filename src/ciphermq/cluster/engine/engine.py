@@ -68,6 +68,7 @@ from ciphermq.errors import ClusterError, NotFound, Refused, Unavailable
 from ciphermq.protocol.bitmap import Bitmap
 from ciphermq.protocol.envelope import Header
 from ciphermq.protocol.payload import parse_queue
+from ciphermq.protocol.retry_policy import WaitsFor
 from ciphermq.protocol.topology import Binding, ExchangeSpec, QueueInfo, QueueSpec
 from ciphermq.server.broker import Broker, BrokerLimits
 from ciphermq.server.broker.ages import earliest
@@ -691,9 +692,11 @@ class RabbitEngine:
             reader.adjust()
         self._dispatch.wake()
 
-    def note_waiting(self, owner: object, tag: int, bits: Bitmap | None) -> None:
-        """Don't blame these unacked messages for a crash, because they only wait in the client."""
-        self._broker.note_waiting(owner, tag, bits)
+    def note_waiting(
+        self, owner: object, tag: int, bits: Bitmap | None, waits_for: WaitsFor
+    ) -> None:
+        """Note whether these unacked messages only wait in the client, and so can't crash it."""
+        self._broker.note_waiting(owner, tag, bits, waits_for)
         self._dispatch.wake()
 
     def resume(self, sink: EngineSink) -> None:

@@ -28,6 +28,7 @@ from typing import Any, ClassVar, Final
 import msgspec
 
 from ciphermq._common.audit.entries import TrailHead
+from ciphermq.protocol.retry_policy import WaitsFor
 
 Sealed = bytes | bytearray | memoryview
 
@@ -429,15 +430,16 @@ class Credit(Packed, frozen=True):
 
 
 class MarkWaiting(Packed, frozen=True):
-    """Report that the client has read these unacked messages, and keeps them for later.
+    """Report whether these unacked messages only wait in the client, and for what.
 
-    The server then doesn't blame the messages if the client crashes. There is no answer. Send this
+    The server doesn't blame waiting messages if the client crashes. There is no answer. Send this
     frame only if the server's HELLO has `takes_waiting`.
     """
 
     TYPE: ClassVar = FrameType.MARK_WAITING
     tag: int
     bitmap: bytes = b""
+    waits_for: WaitsFor = "retry"
 
 
 class Fetch(Packed, frozen=True):

@@ -24,6 +24,7 @@ from ciphermq.protocol import bitmap
 from ciphermq.protocol.bitmap import Bitmap
 from ciphermq.protocol.envelope import Header
 from ciphermq.protocol.ids import topic_subscriber
+from ciphermq.protocol.retry_policy import WaitsFor
 from ciphermq.server.broker.assignment import Assignment
 from ciphermq.server.broker.browsing import entries_after, entries_from
 from ciphermq.server.broker.dead_letters import DeadLetters
@@ -489,10 +490,14 @@ class Broker:
             self.state.deliveries.take_back(held, bits)
             self.dead_letters.dead_letter(held.entry, bits, reason, detail, now)
 
-    def note_waiting(self, owner: object, tag: int, bits: Bitmap | None) -> None:
-        """Note that the consumer keeps these messages for later. See `Retries.note_waiting`."""
+    def note_waiting(
+        self, owner: object, tag: int, bits: Bitmap | None, waits_for: WaitsFor
+    ) -> None:
+        """Note whether the consumer keeps these messages for later. See `Retries.note_waiting`."""
         if (held := self.state.deliveries.find(owner, tag)) is not None:
-            self._retries.note_waiting(held, held.bits if bits is None else held.bits & bits)
+            self._retries.note_waiting(
+                held, held.bits if bits is None else held.bits & bits, waits_for
+            )
 
     def _find(
         self, owner: object, tag: int, bits: Bitmap | None, now: int

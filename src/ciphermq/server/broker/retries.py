@@ -33,7 +33,7 @@ from typing import Final
 from ciphermq._common import limits
 from ciphermq.protocol import bitmap
 from ciphermq.protocol.bitmap import Bitmap
-from ciphermq.protocol.retry_policy import Reject, RetryPolicy
+from ciphermq.protocol.retry_policy import Reject, RetryPolicy, WaitsFor
 from ciphermq.server.broker.dead_letters import DeadLetters
 from ciphermq.server.broker.history import CRASHES_BEFORE_ISOLATION
 from ciphermq.server.broker.queues import Consumer, QueueEntry, Unacked
@@ -142,13 +142,18 @@ class Retries:
             while self._missing_deliveries > MISSING_DELIVERIES:
                 self._pop_missing(next(iter(self._missing)))
 
-    def note_waiting(self, held: Unacked, bits: Bitmap) -> None:
-        """Clear messages of suspicion, because their consumer has read them and is still alive.
+    def note_waiting(self, held: Unacked, bits: Bitmap, waits_for: WaitsFor) -> None:
+        """Note whether messages only wait in their consumer, so that a crash is not their fault.
 
         The consumer may keep such messages unacked for days. If every kill in that time counted
         against them, they would be delivered in isolation, and hold up the whole queue.
         """
+        if waits_for == "nothing":
+            held.blameless &= ~bits
+            return
         held.blameless |= bits
+        if waits_for == "worker":
+            return  # the consumer may not have read the messages yet, so a candidate stays one
         if any(those & bits for those in held.entry.crashes.values()):
             self._record_crashes(held.entry, bits, 0)
         self._state.deliveries.end_needless_isolation(held)

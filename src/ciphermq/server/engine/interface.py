@@ -15,6 +15,7 @@ import msgspec
 from ciphermq._common.telemetry import Histogram
 from ciphermq.protocol.bitmap import Bitmap
 from ciphermq.protocol.envelope import Header
+from ciphermq.protocol.retry_policy import WaitsFor
 from ciphermq.protocol.topology import Binding, DeadInfo, ExchangeSpec, QueueInfo, QueueSpec
 from ciphermq.server.broker.dead_letters import DeadLetterGuard, RedriveCheck
 from ciphermq.server.broker.message_kinds import MessageKind
@@ -322,8 +323,10 @@ class Engine(Protocol):
         is stopping.
         """
 
-    def note_waiting(self, owner: object, tag: int, bits: Bitmap | None) -> None:
-        """Don't blame these unacked messages for a crash, because they only wait in the client."""
+    def note_waiting(
+        self, owner: object, tag: int, bits: Bitmap | None, waits_for: WaitsFor
+    ) -> None:
+        """Note whether these unacked messages only wait in the client, and so can't crash it."""
 
     async def fetch(
         self,

@@ -17,7 +17,7 @@ from ciphermq._common import clock, django_connections
 from ciphermq._common.telemetry import get_logger
 from ciphermq._common.threads import in_thread
 from ciphermq.client.connection.backoff import Backoff
-from ciphermq.client.receiving import settlements
+from ciphermq.client.receiving import settlements, waiting_reports
 from ciphermq.client.receiving.calls.call import HandlerCall
 from ciphermq.client.receiving.inbox_base import TransactionWork, refusal
 from ciphermq.client.receiving.messages import Message
@@ -142,6 +142,7 @@ class ClaimedCaller(BaseCaller):
     ) -> Settlement:
         # 3. If the message may have been delivered before, record this attempt. The handler is not
         # called if, for example, the message has used up its attempts.
+        waiting_reports.call_begins(message)
         has_history = may_have_history(message)
         if has_history and (instead := self.records.start(source, call.message)) is not None:
             return instead

@@ -10,7 +10,7 @@ from __future__ import annotations
 from contextlib import AbstractContextManager, nullcontext
 
 from ciphermq._common.threads import in_thread
-from ciphermq.client.receiving import settlements
+from ciphermq.client.receiving import settlements, waiting_reports
 from ciphermq.client.receiving.calls.call import HandlerCall
 from ciphermq.client.receiving.settlements import Settlement
 from ciphermq.errors import (
@@ -35,6 +35,7 @@ class HandlerCaller(BaseCaller):
             # 2. If the message may have been delivered before, record this attempt. The handler is
             # not called if, for example, the message has used up its attempts.
             if has_history:
+                waiting_reports.call_begins(message)
                 with self._untimed_on_sqlite(call):
                     instead = self.records.start(source, message)
                 if instead is not None:
@@ -76,6 +77,7 @@ class HandlerCaller(BaseCaller):
         has_history = may_have_history(message)
         async with CallSlot(self.admission, call):
             if has_history:
+                waiting_reports.call_begins(message)
                 instead = await in_thread(self.records.start, source, message)
                 if instead is not None:
                     return instead

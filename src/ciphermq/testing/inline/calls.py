@@ -126,7 +126,7 @@ class _NoBroker:
 
     lost = False
 
-    def ack(self, bits: Bitmap, **_: object) -> None:
+    def ack(self, bits: Bitmap, *_: object, **_options: object) -> None:
         pass
 
     nack = requeue_later = release = note_waiting = ack

@@ -84,8 +84,6 @@ class KeyOrder:
         timer: CheckTimer,
         pause: HandlerPause,
         key: KeyFunction,
-        *,
-        counts_crashes: bool = False,
     ) -> None:
         """Create the picker. Raises `UsageError` if `key` is invalid or doesn't suit the
         receiver.
@@ -100,7 +98,7 @@ class KeyOrder:
         self._timer = timer
         self._pause = pause
         self._key_of = key
-        self._counts_crashes = counts_crashes
+        self._reports_waiting = loop.source.feed.reports_waiting
         self._queues = KeyQueues()
         self._positions = itertools.count()
         self._requeued_before = 0
@@ -143,6 +141,8 @@ class KeyOrder:
         if self._loop.suspended or source.stopping or self._buffer.over:
             return None
         self._drop_lost()
+        if self._loop.unreported and not self._buffer.unadmitted:
+            self._read_redeliveries()
         now = clock.source.monotonic()
         while now >= self._pause.until and source.feed.failure is None:
             if queues.has_ready(now):
@@ -163,6 +163,17 @@ class KeyOrder:
         self._loop.full = now < self._pause.until or queues.size >= limits.PREFETCH_BYTES
         self._loop.hold_timeout(self._loop.full or not queues.idle)
         return None
+
+    def _read_redeliveries(self) -> None:
+        """Compute the keys of all opened messages, and then report the redeliveries as waiting.
+
+        A payload can crash the `key` function, and only the broker counts such a crash. So that
+        function must have run before the broker stops blaming the message.
+        """
+        while self._enqueue_next():
+            if self._unkeyed is not None:  # the function has met an outage
+                return
+        self._loop.report_read()
 
     def _retries_are_overdue(self) -> bool:
         """Return whether retries are due, and no further message may overtake them."""
@@ -227,8 +238,8 @@ class KeyOrder:
         if not message.settled:
             self._newest = message.settling.delivery
             self._queues.append(KeyedMessage(next(self._positions), key, message))
-            if self._counts_crashes and (first := self._queues.first(key)) and first.is_paused:
-                message.settling.delivery.note_waiting(message.bits)
+            if self._reports_waiting and (first := self._queues.first(key)) and first.is_paused:
+                message.settling.delivery.note_waiting(message.bits, "retry")
         return True
 
     def _key_failed(self, message: Message, error: Exception) -> None:
@@ -292,7 +303,7 @@ class KeyOrder:
         due = clock.source.monotonic() + max(delay or 0, RETRY_INTERVAL)
         message = redelivery_of(running.message)
         self._queues.put_back(running._replace(message=message, due=due, is_paused=bool(delay)))
-        if delay and self._counts_crashes:
+        if delay and self._reports_waiting:
             self._report_waiting(running.key)
         return True
 
@@ -306,7 +317,7 @@ class KeyOrder:
         for waiting in self._queues.of_key(key):
             batches[waiting.message.settling] |= waiting.message.bits
         for settling, bits in batches.items():
-            settling.delivery.note_waiting(bits)
+            settling.delivery.note_waiting(bits, "retry")
 
     def _policy(self, message: Message) -> RetryPolicy:
         return RetryPolicy(message.queue, self._source.counts.max_tries or message.origin.max_tries)

@@ -79,6 +79,8 @@ class QueueOrder:
     def take(self) -> HandlerCall | None:
         if self._loop.suspended or self._source.stopping or self._buffer.over:
             return None
+        if self._loop.unreported and not self._buffer.unadmitted:
+            self._loop.report_read()
         calls = self._calls
         while (message := self._buffer.next_uncounted()) is not None:
             origin = message.origin

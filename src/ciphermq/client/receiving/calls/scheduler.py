@@ -65,7 +65,9 @@ class CallOptions(NamedTuple):
     receiver that falls behind releases its waiting messages to the queue's other consumers.
     """
     counts_crashes: bool = False
-    """Whether the caller itself rejects a message whose calls keep crashing the process."""
+    """Whether the caller itself rejects a message whose calls keep crashing the process. Such a
+    caller must also call `waiting_reports.call_begins`.
+    """
 
 
 class HandlerScheduler:
@@ -86,18 +88,12 @@ class HandlerScheduler:
         self._timer = CheckTimer(loop.source.loop, self._renew_and_supervise)
         self._pause = HandlerPause(loop.source, settler, self._timer)
         self._grace_until = 0.0
+        loop.source.feed.reports_waiting = options.counts_crashes
 
         self._picker: MessagePicker
         self._rebalancer: Rebalancer | None = None
         if options.key is not None:
-            self._picker = KeyOrder(
-                loop,
-                self.calls,
-                self._timer,
-                self._pause,
-                options.key,
-                counts_crashes=options.counts_crashes,
-            )
+            self._picker = KeyOrder(loop, self.calls, self._timer, self._pause, options.key)
         else:
             has_timeout = options.timeout is not None
             self._picker = QueueOrder(loop, self.calls, self._timer, has_timeout=has_timeout)

@@ -109,6 +109,8 @@ class QueueSubscription:
         """Whether the receiver is stuck, because all of its handler calls have overrun their time.
         The scheduler of those calls sets this.
         """
+        self.reports_waiting = False
+        """Whether the broker is told which redeliveries only wait here: see `waiting_reports`."""
         self._must_retire = False
         self._placeholder: ConsumerDeliveries | None = None
         """A consumer that takes no messages, and only exists while the real consumer is replaced.
@@ -157,7 +159,12 @@ class QueueSubscription:
 
     def take(self) -> BrokerDelivery | None:
         """Remove and return the oldest buffered delivery, or None if there is none."""
-        return self._buffer.popleft() if self._buffer else None
+        if not self._buffer:
+            return None
+        delivery = self._buffer.popleft()
+        if self.reports_waiting and delivery.frame.redelivered:
+            delivery.note_waiting(delivery.live, "nothing")
+        return delivery
 
     def put_back(self, deliveries: list[BrokerDelivery]) -> None:
         """Undo `take`: put these deliveries back at the buffer's front, unless they are settled."""
@@ -499,6 +506,8 @@ class QueueSubscription:
         self.counts.follow(consumer)
 
     def _delivered(self, delivery: BrokerDelivery) -> None:
+        if self.reports_waiting and delivery.frame.redelivered:
+            delivery.note_waiting(delivery.live, "worker")
         self._buffer.append(delivery)
         self.arrived.set()
 

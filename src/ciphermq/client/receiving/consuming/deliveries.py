@@ -22,6 +22,7 @@ from ciphermq.protocol import bitmap
 from ciphermq.protocol.bitmap import Bitmap
 from ciphermq.protocol.cmq2.frames import FIRST_TRANSIENT_TAG, DeliverFrame, Ok, ReadPiece
 from ciphermq.protocol.envelope import ReceiverRef, read_header
+from ciphermq.protocol.retry_policy import WaitsFor
 
 RECEIPT_ACK_WAIT: Final = 2.0  # limit
 """The longest time that the ack of a message with an ordering key is held back, until the broker
@@ -367,10 +368,12 @@ class BrokerDelivery:
             )
             self._consumer.settled(self, bits.bit_count())
 
-    def note_waiting(self, bits: Bitmap) -> None:
-        """Tell the broker not to blame these messages for a crash."""
+    def note_waiting(self, bits: Bitmap, waits_for: WaitsFor) -> None:
+        """Tell the broker whether to blame these messages for a crash."""
         if bits := bits & self.live:
-            self._consumer.connection.note_waiting(self.tag, bitmap.encode(bits, self.count))
+            self._consumer.connection.note_waiting(
+                self.tag, bitmap.encode(bits, self.count), waits_for
+            )
 
     def release(self, bits: Bitmap) -> None:
         """Do nothing, because the broker takes back all unacked messages when the consumer is

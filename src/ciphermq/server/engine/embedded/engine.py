@@ -32,6 +32,7 @@ from ciphermq.errors import NotFound, PayloadDamaged, Refused, Unavailable
 from ciphermq.protocol.bitmap import Bitmap
 from ciphermq.protocol.envelope import Header
 from ciphermq.protocol.payload import number_of, parse_queue
+from ciphermq.protocol.retry_policy import WaitsFor
 from ciphermq.protocol.topology import Binding, ExchangeSpec, QueueInfo, QueueSpec
 from ciphermq.server.broker import Broker, BrokerLimits, ages
 from ciphermq.server.broker.dead_letters import DeadLetterGuard, RedriveCheck, no_dead_letter
@@ -461,9 +462,11 @@ class EmbeddedEngine:
         """Charge a consumer's credit for messages that bypass the disk; return whether it could."""
         return self._dispatch.take_credit(consumer, messages)
 
-    def note_waiting(self, owner: object, tag: int, bits: Bitmap | None) -> None:
-        """Don't blame these unacked messages for a crash, because they only wait in the client."""
-        self._broker.note_waiting(owner, tag, bits)
+    def note_waiting(
+        self, owner: object, tag: int, bits: Bitmap | None, waits_for: WaitsFor
+    ) -> None:
+        """Note whether these unacked messages only wait in the client, and so can't crash it."""
+        self._broker.note_waiting(owner, tag, bits, waits_for)
         self._dispatch.wake()
 
     def resume(self, sink: EngineSink) -> None:
