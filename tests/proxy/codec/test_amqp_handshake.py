@@ -107,12 +107,12 @@ def test_each_state_accepts_only_the_methods_in_its_table(
     """
     handshake = in_state(state)
     handshake.feed(spoken(which))
-    rule = TABLE.get((state, which))
-    if rule is not None:
+    next_state = TABLE.get((state, which))
+    if next_state is not None:
         step = handshake.next_step()
         assert step is not None
         assert step.method is which
-        assert handshake.state is rule.next
+        assert handshake.state is next_state
     elif state is HandshakeState.HEADER:
         with pytest.raises(NotAmqp):
             handshake.next_step()
@@ -136,9 +136,7 @@ def test_each_state_accepts_only_the_methods_in_its_table(
 
 def test_every_state_is_reached_and_left() -> None:
     assert {state for state, _ in TABLE} == set(WAITING)
-    reached = (
-        {rule.next for rule in TABLE.values()} | set(FIRST.values()) | {HandshakeState.CLOSING}
-    )
+    reached = set(TABLE.values()) | set(FIRST.values()) | {HandshakeState.CLOSING}
     assert reached == set(HandshakeState)
 
 

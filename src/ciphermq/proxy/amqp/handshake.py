@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from enum import Enum, StrEnum
-from typing import Final, NamedTuple
+from typing import Final
 
 import msgspec
 
@@ -75,74 +75,32 @@ class ConnectionMethod(Enum):
     __hash__ = object.__hash__
 
 
-class HandshakeRule(NamedTuple):
-    """A transition of the handshake's state machine.
-
-    `next` is the new state. `answer` names the methods that the proxy sends at once, and `does`
-    describes what else it does.
-    """
-
-    next: HandshakeState
-    answer: str
-    does: str = ""
-
-
 FIRST: Final = {AmqpRole.BROKER: HandshakeState.HEADER, AmqpRole.CLIENT: HandshakeState.START}
 
-TABLE: Final[Mapping[tuple[HandshakeState, ConnectionMethod], HandshakeRule]] = {
-    # The proxy acts as a broker, towards a client.
-    (HandshakeState.HEADER, ConnectionMethod.PROTOCOL_HEADER): HandshakeRule(
-        HandshakeState.START_OK, "Start"
-    ),
-    (HandshakeState.START_OK, ConnectionMethod.START_OK): HandshakeRule(
-        HandshakeState.TUNE_OK, "Tune", "the proxy keeps it for the broker"
-    ),
-    (HandshakeState.TUNE_OK, ConnectionMethod.TUNE_OK): HandshakeRule(
-        HandshakeState.OPEN, "", "the proxy keeps it for the broker"
-    ),
-    (HandshakeState.OPEN, ConnectionMethod.OPEN): HandshakeRule(
-        HandshakeState.HELD, "", "the client is admitted, a broker chosen and connected to"
-    ),
-    (HandshakeState.START_OK, ConnectionMethod.CLOSE): HandshakeRule(
-        HandshakeState.CLOSED, "CloseOk"
-    ),
-    (HandshakeState.TUNE_OK, ConnectionMethod.CLOSE): HandshakeRule(
-        HandshakeState.CLOSED, "CloseOk"
-    ),
-    (HandshakeState.OPEN, ConnectionMethod.CLOSE): HandshakeRule(HandshakeState.CLOSED, "CloseOk"),
-    (HandshakeState.HELD, ConnectionMethod.CLOSE): HandshakeRule(
-        HandshakeState.CLOSED, "CloseOk", "the proxy leaves the broker"
-    ),
-    # The proxy acts as a client, towards a broker.
-    (HandshakeState.START, ConnectionMethod.START): HandshakeRule(
-        HandshakeState.TUNE,
-        "StartOk, TuneOk, Open",
-        "they are the client's own, with the proxy's properties at the end of those in StartOk; "
-        "TuneOk and Open wait for Tune if the broker's limits aren't known",
-    ),
-    (HandshakeState.TUNE, ConnectionMethod.TUNE): HandshakeRule(
-        HandshakeState.OPEN_OK,
-        "",
-        "the proxy lowers the values that the client agreed on to those of this broker",
-    ),
-    (HandshakeState.OPEN_OK, ConnectionMethod.OPEN_OK): HandshakeRule(
-        HandshakeState.DONE, "", "the proxy forwards it to the client"
-    ),
-    (HandshakeState.START, ConnectionMethod.CLOSE): HandshakeRule(
-        HandshakeState.CLOSED, "CloseOk", "the proxy tells the client"
-    ),
-    (HandshakeState.TUNE, ConnectionMethod.CLOSE): HandshakeRule(
-        HandshakeState.CLOSED, "CloseOk", "the proxy tells the client"
-    ),
-    (HandshakeState.OPEN_OK, ConnectionMethod.CLOSE): HandshakeRule(
-        HandshakeState.CLOSED, "CloseOk", "the proxy tells the client"
-    ),
+TABLE: Final[Mapping[tuple[HandshakeState, ConnectionMethod], HandshakeState]] = {
+    # Towards a client, the proxy answers the header with Start, and StartOk with Tune. It keeps
+    # StartOk, TuneOk and Open for the broker, which it chooses after Open.
+    (HandshakeState.HEADER, ConnectionMethod.PROTOCOL_HEADER): HandshakeState.START_OK,
+    (HandshakeState.START_OK, ConnectionMethod.START_OK): HandshakeState.TUNE_OK,
+    (HandshakeState.TUNE_OK, ConnectionMethod.TUNE_OK): HandshakeState.OPEN,
+    (HandshakeState.OPEN, ConnectionMethod.OPEN): HandshakeState.HELD,
+    (HandshakeState.START_OK, ConnectionMethod.CLOSE): HandshakeState.CLOSED,
+    (HandshakeState.TUNE_OK, ConnectionMethod.CLOSE): HandshakeState.CLOSED,
+    (HandshakeState.OPEN, ConnectionMethod.CLOSE): HandshakeState.CLOSED,
+    (HandshakeState.HELD, ConnectionMethod.CLOSE): HandshakeState.CLOSED,
+    # Towards a broker, the proxy answers Start with the client's StartOk, TuneOk and Open. The last
+    # two wait for Tune if the broker's limits are unknown. OpenOk is forwarded to the client.
+    (HandshakeState.START, ConnectionMethod.START): HandshakeState.TUNE,
+    (HandshakeState.TUNE, ConnectionMethod.TUNE): HandshakeState.OPEN_OK,
+    (HandshakeState.OPEN_OK, ConnectionMethod.OPEN_OK): HandshakeState.DONE,
+    (HandshakeState.START, ConnectionMethod.CLOSE): HandshakeState.CLOSED,
+    (HandshakeState.TUNE, ConnectionMethod.CLOSE): HandshakeState.CLOSED,
+    (HandshakeState.OPEN_OK, ConnectionMethod.CLOSE): HandshakeState.CLOSED,
     # The next rules apply after the proxy has sent Close, to a client or to a broker.
-    (HandshakeState.CLOSING, ConnectionMethod.CLOSE): HandshakeRule(
-        HandshakeState.CLOSED, "CloseOk"
-    ),
-    (HandshakeState.CLOSING, ConnectionMethod.CLOSE_OK): HandshakeRule(HandshakeState.CLOSED, ""),
+    (HandshakeState.CLOSING, ConnectionMethod.CLOSE): HandshakeState.CLOSED,
+    (HandshakeState.CLOSING, ConnectionMethod.CLOSE_OK): HandshakeState.CLOSED,
 }
+"""The next state, for each state and received method. Every Close is answered with CloseOk."""
 
 _OVER: Final = frozenset({HandshakeState.DONE, HandshakeState.CLOSED})
 # These aliases are for speed: in Python 3.11 an enum lookup costs as much as a function call.
@@ -157,7 +115,7 @@ _METHODS: Final = {
 """The methods, by the first four bytes of their payload."""
 _ALLOWED: Final = {
     state: {
-        payload: (method, TABLE[state, method].next)
+        payload: (method, TABLE[state, method])
         for payload, method in _METHODS.items()
         if (state, method) in TABLE
     }
@@ -179,7 +137,7 @@ class Step(msgspec.Struct, frozen=True):
         return self.frame[7:-1]
 
 
-_AFTER_HEADER: Final = TABLE[_AT_HEADER, ConnectionMethod.PROTOCOL_HEADER].next
+_AFTER_HEADER: Final = TABLE[_AT_HEADER, ConnectionMethod.PROTOCOL_HEADER]
 _HEADER_STEP: Final = Step(ConnectionMethod.PROTOCOL_HEADER, methods.PROTOCOL_HEADER)
 
 
