@@ -387,7 +387,13 @@ class _Writer:
         if twin is not None:
             doc = _difference(doc, twin.doc)
             link = _link(twin.name, twin.name, self._topic)
-            doc.paragraphs.insert(0, f"Like {link}{', with these differences:' if doc else '.'}")
+            summary = entry.doc.paragraphs[0]
+            doc.paragraphs = [each for each in doc.paragraphs if each != summary]
+            if missing := _missing_arguments(entry, twin):
+                doc.paragraphs.append(f"There is no argument {' or '.join(missing)}.")
+            ending = ", with these differences:" if doc else "."
+            shared = "Arguments and details" if "Args" in entry.doc.items else "Details"
+            doc.paragraphs.insert(0, f"{summary} {shared} are as in {link}{ending}")
             if "\n" in signature and _arguments(entry) == _arguments(twin):
                 signature = _signature(entry, ["..."])
         self._parts.append(f"{level} {HEADINGS.get(entry.name, entry.name)}")
@@ -399,8 +405,9 @@ class _Writer:
                 own = _changed(items, common_errors)
                 rows = self._items(entry, section, own)
                 owner = entry.name.rpartition(".")[0]
-                if links := [_link(name, owner, self._topic) for name in items if name not in own]:
-                    rows += f"\n- {', '.join(links)}"
+                if names := ", ".join(f"`{name}`" for name in items if name not in own):
+                    link = _link(owner.removeprefix("ciphermq."), owner, self._topic)
+                    rows += f"\n- {names}: See {link}."
                 self._parts += [f"**{section}**", rows.strip()]
             elif section in doc.texts:
                 self._parts.append(f"**{section}:** {doc.texts[section]}")
@@ -444,6 +451,14 @@ def _is_copy(method: Entry, twin: Entry) -> bool:
         signature = signature.removeprefix("async ")
     same_call = "".join(_signature(method).split()) == "".join(signature.split())
     return same_call and not _difference(method.doc, twin.doc)
+
+
+def _missing_arguments(entry: Entry, twin: Entry) -> list[str]:
+    """Return the twin's documented arguments that `entry` doesn't take, in backticks."""
+    own = entry.doc.items.get("Args", {})
+    if "**options" in own:
+        return []
+    return [f"`{name}`" for name in twin.doc.items.get("Args", {}) if name not in own]
 
 
 def _twin_name(name: str) -> str:

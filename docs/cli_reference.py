@@ -20,8 +20,8 @@ LONG_HELP = 10
 _CONNECTION = ("--identity", "--url", "--home", "--passphrase-file", "--pin-file", "--timeout")
 
 _USAGE = """\
-A command is typed as `ciphermq COMMAND [OPTIONS] ARGUMENTS`. Its section lists the arguments in
-their order, and those in brackets are optional. `--help` prints all of a command's options.
+If a command takes arguments, its section begins with their order. Arguments in brackets are
+optional, and `...` means one or more. `--help` prints all of a command's options.
 """
 
 _VALUES = """\
@@ -66,6 +66,16 @@ class Command(NamedTuple):
     name: str
     help: str
     parameters: list[Parameter]
+
+    @property
+    def usage(self) -> str:
+        """The command with its arguments and required options, or "" if it has neither."""
+        words = [
+            each.spelling
+            for each in self.parameters
+            if not each.name or each.help.endswith("required]")
+        ]
+        return f"`ciphermq {self.name} {' '.join(words)}`" if words else ""
 
     def options(self, *names: str) -> list[Parameter]:
         by_name = {each.name: each for each in self.parameters}
@@ -119,7 +129,7 @@ def command_page(notice: str = "") -> str:
                 links.append(f"the {link}")
         shared = [each for each in own if each in general + client]
         own = [each for each in own if each not in shared]
-        page += [f"## ciphermq {command.name}", command.help]
+        page += [f"## ciphermq {command.name}", command.usage, command.help]
         page.append("\n".join(_rows(command.name, own, explained)))
         if also := " and ".join(filter(None, [_names(shared), *links])):
             page.append(f"Also {also}.")
@@ -136,7 +146,8 @@ def _rows(command: str, own: list[Parameter], explained: dict[Parameter, str]) -
             yield from (each.row for each in group)
         else:
             link = f"[`{first}`](#ciphermq-{first.replace(' ', '-')})"
-            yield f"- {_names(list(group))}: As in {link}."
+            spellings = ", ".join(f"`{each.spelling}`" for each in group)
+            yield f"- {spellings}: As in {link}."
 
 
 def _names(options: list[Parameter]) -> str:

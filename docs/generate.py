@@ -347,8 +347,8 @@ every state, and sends them to a client that waits for its broker.
 
 The proxy chooses a broker after Open, which names the virtual host. It waits for the broker's Start
 and then sends StartOk, TuneOk and Open in one write. That saves two round trips, but needs the
-broker's limits: while those are unknown, TuneOk and Open wait for Tune. Before Start, the login
-could reach a program that is no broker. The proxy never forwards EXTERNAL, since
+broker's limits: while those are unknown, TuneOk and Open wait for Tune. The proxy sends no login
+before Start, because the peer might not be a broker. It never forwards EXTERNAL, since
 the broker would see the proxy's certificate: [`AUTH EXTERNAL`](proxy-control.md#auth) gives another
 login, or the client gets 403.
 

@@ -22,7 +22,7 @@ def test_each_command_leads_to_exactly_its_own_arguments_and_options() -> None:
     for command in commands().values():
         rows = []
         for line in sections[f"ciphermq {command.name}"].splitlines():
-            names = re.findall(r"`(--[\w-]+)`", line)
+            names = re.findall(r"`(?:-\w, )?(--[\w-]+)", line)
             if other := re.search(r": As in \[`(.+)`\]", line):
                 rows += [options_of(f"ciphermq {other[1]}")[name] for name in names]
             elif line.startswith("Also "):
@@ -32,3 +32,9 @@ def test_each_command_leads_to_exactly_its_own_arguments_and_options() -> None:
             elif line.startswith("- `"):
                 rows.append(line)
         assert sorted(rows) == sorted(each.row for each in command.parameters), command.name
+
+
+def test_a_usage_line_has_the_arguments_in_order_and_the_required_options() -> None:
+    lines = command_page().splitlines()
+    assert "`ciphermq send TO [FILE]`" in lines
+    assert "`ciphermq outbox resend DATABASE --to NAME --since TIME`" in lines

@@ -563,6 +563,8 @@ def connect(
     After the first connection, the client reconnects by itself whenever the connection breaks.
     Durations are seconds or a `timedelta`.
 
+    This call blocks until the client is connected, and raises the connection's errors itself.
+
     Args:
         url: `cmq://HOST:PORT`, `zmq+tls://HOST:PORT`, or `cmq://A:PORT,B:PORT` for several servers.
             The default is `$CIPHERMQ_URL`, else the identity's URL.
