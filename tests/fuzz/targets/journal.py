@@ -278,7 +278,10 @@ def _batch(number: int, *queues: int, due_ms: int = 0, payload_id: int = 1 << 60
 
 def _snapshot(*queues: tuple[int, QueueSpec]) -> bytes:
     exchanges, bindings = [ExchangeSpec("e", ExchangeType.TOPIC)], [Binding("e", "a", "x.#")]
-    return _record(Kind.SNAPSHOT, records.TopologyRecord(bytes(32), [*queues], exchanges, bindings))
+    record = records.TopologyRecord(
+        bytes(32), [*queues], exchanges, bindings, consumed=[queues[0][0]], switches=[3]
+    )
+    return _record(Kind.SNAPSHOT, record)
 
 
 def _histories() -> Iterator[list[bytes]]:
@@ -313,10 +316,12 @@ def _histories() -> Iterator[list[bytes]]:
         _record(Kind.ATTEMPT, records.AttemptRecord(2, 5, b"\1")),
         _record(Kind.ATTEMPT, records.CrashRecord(2, 5, b"\2", 1)),
         _record(Kind.DEAD, records.DeadRecord(2, 5, b"\1", [4], replace(death, parts=()))),
-        _record(Kind.DEAD, records.DeadRecord(2, 5, b"\2", [4], replace(death, parts=()))),
+        _record(
+            Kind.DEAD, records.CountedDeadRecord(2, 5, b"\2", [4], replace(death, parts=()), 2)
+        ),
         _record(Kind.MERGE, records.MergeRecord(4, 8, [9], death)),
         _record(Kind.REDRIVE, records.RedriveRecord(4, 8, b"\1", 2, _NOW)),
-        _record(Kind.ACK, records.AckRecord(3, 5, b"\4")),
+        _record(Kind.ACK, records.CountedAckRecord(3, 5, b"\4", 1)),
         _batch(2, 3, due_ms=_NOW + 5000),
         _record(Kind.PURGE, records.PurgeRecord(3, [(5, b"\1")])),
     ]

@@ -39,6 +39,7 @@ def test_records_on_disk_keep_their_bytes() -> None:
     encode = records.encode
     death = DeadInfo("q", "no", "why", 5)
     assert encode(records.AckRecord(2, 3, b"\x05")).hex() == "930203c40105"
+    assert encode(records.CountedAckRecord(2, 3, b"\x05", 7)).hex() == "940203c4010507"
     assert encode(records.AttemptRecord(2, 3, b"")).hex() == "930203c400"
     assert encode(records.PurgeRecord(2, [(3, b"\x01")])).hex() == "9202919203c40101"
     assert encode(records.RedriveRecord(2, 3, b"", 4, 5)).hex() == "950203c4000405"
