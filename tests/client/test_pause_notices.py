@@ -49,6 +49,14 @@ def test_a_slow_search_past_paused_rows_is_repeated_less_often_until_a_loss(seco
     assert schedule.search_at <= 0
 
 
+def test_one_search_that_has_waited_for_a_lock_does_not_delay_the_next():
+    schedule = ResendSchedule(POLICY, now=0)
+    schedule.has_seen_pauses = True
+    schedule.found_nothing(0, 0.001)
+    schedule.found_nothing(1, 6)
+    assert schedule.search_at < 6
+
+
 class SentRows:
     """An Outbox whose rows were all sent at one time, from which the tests' times count."""
 
@@ -137,6 +145,27 @@ def test_a_paused_messages_age_counts_from_the_end_of_its_pause(rows):
     rows.pause(rows.first, HOUR)
     ages = [rows.store.read(read_status(rows.start + at)).oldest_age for at in (HOUR, 2 * HOUR)]
     assert ages == [0, 3600]
+
+
+def test_a_message_counts_as_paused_until_its_receipt_is_overdue(rows):
+    def is_paused(base, at):
+        return rows.store.read(paused_rows.is_paused(base, rows.route, rows.start + at))
+
+    rows.pause(rows.first, HOUR)
+    assert is_paused(rows.first, HOUR)
+    assert not is_paused(rows.first, HOUR + MINUTE)
+    assert not is_paused(rows.second, 0)
+
+
+async def test_a_restarted_relay_paces_its_search_before_any_notice(alice, rows, monkeypatch):
+    paced = []
+    monkeypatch.setattr(
+        ResendSchedule, "found_nothing", lambda schedule, *_: paced.append(schedule.has_seen_pauses)
+    )
+    rows.pause(rows.first, HOUR)
+    async with alice.relay(rows.stored.outbox):
+        await until_async(lambda: paced)
+    assert all(paced)
 
 
 async def test_only_a_messages_own_receiver_can_pause_it(alice, bob, deployment, join, make_outbox):

@@ -88,6 +88,17 @@ def postpone(
     return is_news
 
 
+def is_paused(base: bytes, route: int, now_ms: int) -> Operation[bool]:
+    """Return whether a row is postponed, and its receipt is not overdue yet."""
+    queued = yield from read_queued_ms()
+    rows = yield Sql(
+        f"SELECT {queued} > sent_ms AND again_ms > $3::bigint"  # noqa: S608
+        " FROM ciphermq_outbox_waiting WHERE id = $1::bytea AND route = $2::bigint",
+        *(base, route, now_ms),
+    )
+    return any(row[0] for row in rows)
+
+
 def latest_end_ms(now_ms: int) -> int:
     """Return the latest time until which a notice can have paused a row."""
     return now_ms + _LONGEST_PAUSE_MS + _CLOCKS_APART_MS

@@ -189,6 +189,7 @@ class ResendSchedule:
         self.has_seen_pauses = False
         self.search_at = -math.inf
         """The time before which a check doesn't search the table."""
+        self._last_search_time = 0.0
 
     def found_nothing(self, began: float, now: float) -> None:
         """Note that a search for overdue messages has ended without a result.
@@ -196,8 +197,11 @@ class ResendSchedule:
         No index skips paused rows, so each search reads them all. The longer that takes, the less
         often the relay searches, but at least once in each `resend_after`.
         """
+        # One search can be slow because it has waited for a lock. So the quicker of two counts.
+        seconds = min(now - began, self._last_search_time)
+        self._last_search_time = now - began
         if self.has_seen_pauses:
-            interval = (now - began) / _SEARCH_SHARE
+            interval = seconds / _SEARCH_SHARE
             self.search_at = began + min(interval, self._after, _LONGEST_SEARCH_INTERVAL)
 
     def not_listening(self, now: float) -> None:

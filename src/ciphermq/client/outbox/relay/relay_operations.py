@@ -224,6 +224,8 @@ class RelayState(NamedTuple):
     left_out: Mapping[str, RevokedKey]
     """The receivers that are left out of batches, because their certificates are revoked."""
     certificates: Mapping[str, reader_certificates.ReaderCertificate]
+    has_seen_pauses: bool
+    """Whether an earlier relay has postponed a row because of a pause notice."""
 
 
 class OutboxTables:
@@ -335,8 +337,10 @@ class OutboxTables:
         self._last_sealed = max((row.seq for row in sealed), default=0)
         left_out = yield from revoked_readers.read_left_out()
         certificates = yield from reader_certificates.read()
+        has_seen_pauses = (yield from marks.read(marks.RESEND_AFTER)) is not None
+        unconfirmed = sorted({*sealed} - {*again})
         return RelayState(
-            sorted({*sealed} - {*again}), token, store, bool(awaiting), left_out, certificates
+            unconfirmed, token, store, bool(awaiting), left_out, certificates, has_seen_pauses
         )
 
     def _last_restore(self) -> Operation[int]:

@@ -106,6 +106,7 @@ class ReceiptTracker:
         self._queue = ids.receipt_queue(client.context.name, state.token)
         self._loop = asyncio.get_running_loop()
         self._schedule = ResendSchedule(policy, self._loop.time())
+        self._schedule.has_seen_pauses = state.has_seen_pauses
         self._arrived: list[tuple[VerifiedReceipt, Message]] = []
         self.awaited_by_keys: list[bytes] = []
         """The ids of the messages with an ordering key whose receipts have arrived, but are not
