@@ -81,7 +81,9 @@ groups:
         annotations:
           runbook: docs/runbooks/queues.md#why-is-my-queue-stuck
           summary: "A message in {{ $labels.queue }} is not done after {{ $value | humanizeDuration }}"
-          action: "A handler hangs, or requeues it again and again. See the page and the worker's log."
+          action: >-
+            A handler hangs, is slow, or requeues the message again and again. Or the message is paused, and holds up its handler's key.
+            See the page and the worker's log.
       - alert: CipherMQQueuePaused
         expr: ciphermq_queue_paused == 1
         for: 1h
@@ -335,7 +337,8 @@ groups:
           summary: "A message has waited for {{ $value | humanizeDuration }} in the Outbox of {{ $labels.instance }}"
           action: >-
             At the sender, `ciphermq outbox status "$DATABASE_URL"` names the receiver, and prints the commands for each stuck key.
-            If receipts are owed, start the receiver. Otherwise the relay's log has the reason.
+            If a key waits behind a paused job, the receiver's log says why that job fails.
+            If other receipts are owed, start the receiver. Otherwise the relay's log has the reason.
       - alert: CipherMQOutboxHasFailedMessages
         expr: ciphermq_outbox_failed_messages{code!~"cancelled|batch-expired|reader-revoked"} > 0
         labels: {severity: warning}

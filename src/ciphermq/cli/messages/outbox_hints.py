@@ -23,6 +23,10 @@ _ADVICE = {
     "rejected": "repair the receiver first",
     "done": "a relay of 2.0.0b4 has not released its key",
 }
+_PAUSED_ADVICE = (
+    "the receiver has paused that message, or is still handling it. The receiver's log has the "
+    "reason for a pause"
+)
 
 
 class OutboxHints:
@@ -85,12 +89,13 @@ class OutboxHints:
             if can_retry:
                 steps["to send it again"] = retry
             steps["to go on without it"] = cancel
-        elif status == "sent":
+        elif status == "sent" and not key.first_is_paused:
             steps["to see if it is a dead letter"] = _dead("list", key.queue, key.receivers)
         elif status == "done":
             steps["to release the key"] = cancel
         receivers = ",".join(key.receivers)
-        heading = f"  {key.held:,} behind {first} ({status}) for {receivers}: {_ADVICE[status]}"
+        advice = _PAUSED_ADVICE if key.first_is_paused else _ADVICE[status]
+        heading = f"  {key.held:,} behind {first} ({status}) for {receivers}: {advice}"
         return [heading, *(f"    {purpose}: {command}" for purpose, command in steps.items())]
 
 

@@ -17,6 +17,7 @@ _NOT_OWN: Final = (
 )
 WHY_NOT_RETRIED: Final = {
     Obstacle.RUNNING: "is running now, or its worker has just died. It is retried if it fails",
+    Obstacle.FIRST_ATTEMPT: "is not paused: it waits in its queue, or its first attempt is running",
     Obstacle.HAS_KEY: "waits inside its worker, because its handler has a `key`. To run it now, "
     "restart that worker",
     Obstacle.DELAYED: "was sent with a delay, which can't be shortened. Cancel it, and send "
@@ -28,6 +29,8 @@ WHY_NOT_RETRIED: Final = {
 WHY_NOT_STOPPED: Final = {
     Obstacle.RUNNING: "is running, and its call can't be interrupted. If the call succeeds, the "
     "job is done. Otherwise it is not retried",
+    Obstacle.FIRST_ATTEMPT: "may still get its first attempt, or that call is running and can't be "
+    "interrupted. If the call succeeds, the job is done. Otherwise it is not retried",
     Obstacle.HAS_KEY: "won't run again. But its handler has a `key`, so that key's later jobs wait "
     "until the pause ends, or until you restart the worker",
     Obstacle.OTHER_RECEIVER: "was sent to another service or a group, which doesn't learn of the "
@@ -50,7 +53,10 @@ def explanations(
 def print_jobs(summary: JobSummary | None) -> None:
     """Print the summary, unless there are no jobs."""
     if summary is not None and summary.first:
-        print(f"jobs of this service: {summary.running:,} running, {summary.paused:,} paused")
+        print(
+            f"jobs of this service: {summary.running:,} running, {summary.paused:,} paused "
+            "(a first attempt in a transaction is not counted)"
+        )
         print_table(("id", "from", "queue", "attempts", "next attempt"), map(_row, summary.first))
 
 

@@ -220,6 +220,15 @@ class OwnJobs(NamedTuple):
                     if row is not None and row.is_cancelled:
                         yield from attempt_rows.delete(key)
 
+    def has_attempts(self, base: bytes, bit: Bitmap, rows: list[_SentRow]) -> Operation[bool]:
+        """Return whether a worker has recorded anything for one job of these Outbox rows."""
+        for sent in rows:
+            bits = bit if sent.route in self.queues else 0
+            for _, key in self._keys(base, sent.route, bits, sent.messages):
+                if (yield from attempt_rows.read(key)) is not None:
+                    return True
+        return False
+
     def _keys(
         self, base: bytes, route: int, bits: Bitmap, count: int
     ) -> Iterator[tuple[Bitmap, str]]:
@@ -249,6 +258,8 @@ class Obstacle(enum.Enum):
     """Why `retry` or `cancel` may not have its full effect on a message."""
 
     RUNNING = enum.auto()
+    FIRST_ATTEMPT = enum.auto()
+    """The job is in its queue, or has its first attempt in a transaction, which leaves no trace."""
     HAS_KEY = enum.auto()
     DELAYED = enum.auto()
     OTHER_RECEIVER = enum.auto()
@@ -278,6 +289,8 @@ def obstacles(
             sent = [row for row in rows if row.bits >> index & 1 and row.attempts]
             if obstacle := _obstacle(jobs.get(message_id), sent, own, now_ms):
                 found[message_id] = obstacle
+            elif sent and not (yield from own.has_attempts(base, 1 << index, sent)):
+                found[message_id] = Obstacle.FIRST_ATTEMPT
     return found
 
 

@@ -6,6 +6,7 @@ from contextlib import suppress
 
 import msgspec
 
+from ciphermq._common import clock
 from ciphermq.client.database.operations import Operation, Sql
 from ciphermq.client.outbox import paused_rows, rejected_messages, revoked_readers, stalls
 from ciphermq.client.outbox.jobs import JobSummary, read_summary
@@ -124,7 +125,7 @@ def _age(seq: int, now_ms: int) -> Operation[float]:
     return max(0, now_ms - int.from_bytes(rows[0][0][:6], "big")) / 1000 if rows else 0.0
 
 
-class KeyBacklog(msgspec.Struct, frozen=True):
+class KeyBacklog(msgspec.Struct, frozen=True, omit_defaults=True):
     """The messages with one ordering key that wait behind that key's first message."""
 
     first_id: str
@@ -135,6 +136,8 @@ class KeyBacklog(msgspec.Struct, frozen=True):
     `Outbox.state`, in contrast, combines all receivers of a message.
     """
     queue: str
+    first_is_paused: bool = False
+    """Whether the receiver has reported that the first message is paused or still being handled."""
 
 
 def read_key_backlogs(most: int) -> Operation[list[KeyBacklog]]:
@@ -151,7 +154,9 @@ def read_key_backlogs(most: int) -> Operation[list[KeyBacklog]]:
     for base, route, held in rows:
         if base:
             receivers, status, queue = yield from _read_copy(base, route)
-            found.append(KeyBacklog(ids.message_id(base, 0), held, receivers, status, queue))
+            is_paused = yield from paused_rows.is_paused(base, route, clock.now_ms())
+            first_id = ids.message_id(base, 0)
+            found.append(KeyBacklog(first_id, held, receivers, status, queue, is_paused))
     return found
 
 
