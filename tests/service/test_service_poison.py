@@ -43,7 +43,7 @@ def place_three_copies(shop: Service, broker) -> str:
         pytest.param({"max_size": 2}, fail, 0, "batch-too-large", id="too-large"),
     ],
 )
-def test_its_copies_are_dead_letters_without_a_call(
+def test_a_rejected_messages_copies_cause_no_call(
     options, act, attempts, reason, file, broker, impatient_shop
 ):
     service, calls = billing_service(), []
@@ -61,9 +61,8 @@ def test_its_copies_are_dead_letters_without_a_call(
     assert impatient_shop.state(message_id).status == "rejected"
     assert (len(calls), invoices(service)) == (attempts, [])
     reasons = Counter(each for each, _ in dead_letters(broker))
-    # While a handler without a key retries a message, a newer copy replaces the older ones.
-    keeps_all = attempts < 2 or "key" in options
-    assert reasons.pop("rejected-before", 0) >= (2 if keeps_all else 0)
+    # A handler without a key keeps only a copy that was sent after the rejection.
+    assert reasons.pop("rejected-before", 0) >= (2 if "key" in options else 0)
     assert reasons == {reason: 1}
 
 

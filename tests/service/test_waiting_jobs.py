@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import threading
 from contextlib import contextmanager
@@ -9,16 +10,17 @@ from datetime import UTC, datetime
 
 import pytest
 
-from ciphermq import Message, Receipts, Requeue, Service
+from ciphermq import Client, Message, Receipts, Requeue, Service
 from ciphermq._common import limits
 from ciphermq._common.clock import now_ms
 from ciphermq.cli.main import run
 from ciphermq.cli.messages.outbox import _open
 from ciphermq.client.receiving.receipts import ReceiptSender
+from ciphermq.errors import AccessRefused
 from ciphermq.protocol import ids, pause_notice
 from ciphermq.service import attempt_counts
 from ciphermq.service.attempt_counts import MessageHistory
-from ciphermq.service.calls import progress
+from ciphermq.service.calls import dead_letter_check, progress
 from service.helpers.service_processes import started
 from support.queues.services import Order, count_of, dead_letters, place
 from support.waiting import until
@@ -274,9 +276,117 @@ def test_only_the_newest_copy_stays_so_a_rejection_leaves_one_dead_letter(jobs):
     assert dead_letters(jobs.broker) == [("mine", "")]
 
 
+@pytest.fixture
+def slow_broker(monkeypatch):
+    """Allow for a busy machine, on which a dead letter takes long to be stored or read."""
+    monkeypatch.setattr(dead_letter_check, "_TIMEOUT", HOUR)
+    monkeypatch.setattr(dead_letter_check, "_ARRIVAL_TIME_MS", HOUR * 1000)
+
+
+def reject_after_retry(jobs, *numbers, **options):
+    """Have jobs rejected while their first copies are still paused at the broker."""
+    jobs.start(**options)
+    sent = jobs.send(*numbers)
+    jobs.wait_for_pause(count=len(sent))
+    jobs.action = lambda message: message.reject("mine")
+    jobs.command("retry", *sent)
+    for job in sent:
+        jobs.wait_for(job, "rejected")
+    until(lambda: jobs.copies() == len(sent))
+    return sent
+
+
+def redrive_after_all_copies(jobs, sent):
+    """Wait until the queue is empty, have the jobs done, and return the number of dead letters."""
+    until(lambda: not jobs.copies())
+    jobs.wait_for(*jobs.send(HEALTHY), "done")  # the dead letters are on the disk by then
+    jobs.action = succeed
+    count = jobs.admin.redrive("dead.billing")
+    for job in sent:
+        jobs.wait_for(job, "done")
+    return count
+
+
+@extended
+@pytest.mark.parametrize("transaction", [False, True])
+def test_a_rejection_after_retry_leaves_one_dead_letter(transaction, jobs, slow_broker):
+    sent = reject_after_retry(jobs, 1, 2, 3, transaction=transaction)
+    jobs.redeliver()
+    assert redrive_after_all_copies(jobs, sent) == 3
+    assert sorted(jobs.calls) == sorted([1, 2, 3] * 3)
+
+
+@extended
+@pytest.mark.parametrize("transaction", [False, True])
+def test_copies_at_the_last_attempt_after_a_restart_leave_one_dead_letter(
+    transaction, jobs, slow_broker, monkeypatch
+):
+    monkeypatch.setattr(limits, "NACK_BACKOFF_MAX", 0.1)  # a copy's wait for a running call
+    jobs.start(transaction=transaction)
+    sent = jobs.send(1)
+    jobs.wait_for_pause()
+    add_copy(jobs)
+    add_copy(jobs)
+    jobs.sql(f"UPDATE ciphermq_service_attempts SET failures = 2, at_ms = {now_ms()}")
+    jobs.redeliver()
+    assert redrive_after_all_copies(jobs, sent) == 1
+
+
 @extended
 @in_sqlite
-def test_no_copy_is_discarded_once_the_job_has_been_rejected(jobs):
+def test_a_copy_that_is_sent_during_the_last_call_leaves_no_dead_letter(jobs, slow_broker):
+    jobs.action = lambda message: message.reject("mine")
+    jobs.may_end.clear()
+    jobs.start()
+    sent = jobs.send(1)
+    until(lambda: jobs.calls)
+    jobs.sql("UPDATE ciphermq_outbox_waiting SET again_ms = 0")
+    until(lambda: jobs.copies() == 2)
+    sealed_ms = now_ms()
+    until(lambda: now_ms() > sealed_ms)
+    jobs.may_end.set()
+    assert redrive_after_all_copies(jobs, sent) == 1
+
+
+@extended
+@in_sqlite
+@pytest.mark.parametrize("doubt", ["lost", "refused", "unanswered", "other", "older replica"])
+def test_a_copy_is_kept_unless_the_broker_shows_the_dead_letter(doubt, jobs, monkeypatch):
+    async def refuse(*_):
+        raise AccessRefused("billing may not consume from dead.billing")
+
+    monkeypatch.setattr(dead_letter_check, "_ARRIVAL_TIME_MS", 0)
+    sent = reject_after_retry(jobs, 1, 2)
+    indexes = "UPDATE ciphermq_service_attempts SET last_copy = {} WHERE length(last_copy) = 1"
+    if doubt == "lost":
+        assert jobs.admin.purge("dead.billing") == 2
+    elif doubt == "refused":
+        monkeypatch.setattr(Client, "open_dead_letters", refuse)
+    elif doubt == "unanswered":
+        monkeypatch.setattr(dead_letter_check, "_TIMEOUT", 0.01)
+        monkeypatch.setattr(Client, "open_dead_letters", lambda *_: asyncio.Event().wait())
+    else:
+        jobs.sql(indexes.format("1 - last_copy" if doubt == "other" else "''"))
+    jobs.stop()
+    jobs.start()
+    jobs.redeliver()
+    assert redrive_after_all_copies(jobs, sent) == (2 if doubt == "lost" else 4)
+
+
+@extended
+@in_sqlite
+def test_a_copy_that_is_sent_after_the_rejection_gets_its_receipt(jobs, slow_broker):
+    (job,) = reject_after_retry(jobs, 1)
+    jobs.command("retry", "--rejected")
+    jobs.wait_for(job, "rejected")
+    until(lambda: jobs.copies() == 1)
+    jobs.redeliver()
+    assert redrive_after_all_copies(jobs, [job]) == 2
+
+
+@extended
+@in_sqlite
+def test_no_copy_of_a_redriven_job_is_discarded(jobs):
     jobs.start()
     (job,) = jobs.send(1)
     jobs.wait_for_pause()
@@ -403,6 +513,35 @@ def test_a_running_job_is_reported_and_its_cancellation_only_prevents_a_retry(ac
     until(lambda: not jobs.copies())
     jobs.wait_for(job, status)
     assert jobs.calls == [1]
+
+
+@extended
+@pytest.mark.parametrize("where", ["postgres"], indirect=True)
+def test_the_commands_say_that_they_cannot_see_a_first_attempt_in_a_transaction(jobs):
+    jobs.start(transaction=True)
+    (paused,) = jobs.send(1)
+    jobs.wait_for_pause()
+    jobs.may_end.clear()
+    (job,) = jobs.send(2)
+    until(lambda: 2 in jobs.calls)
+    assert "first attempt" in jobs.command("status").out
+    assert "first attempt" in jobs.command("retry", job, status=1).err
+    assert "first attempt" in jobs.command("cancel", job).err
+    jobs.sql("UPDATE ciphermq_service_attempts SET at_ms = at_ms - 3600000")
+    assert "first attempt" not in jobs.command("cancel", paused).err
+    jobs.may_end.set()
+    until(lambda: jobs.copies() == 1)
+    assert jobs.calls == [1, 2]
+
+
+def test_status_says_that_a_senders_key_waits_behind_a_paused_job(jobs):
+    jobs.start()
+    first, _ = jobs.send(1, 2, key="customer")
+    until(lambda: first in jobs.postponed())
+    said = jobs.command("status").out
+    (line,) = (each for each in said.splitlines() if f"behind {first}" in each)
+    assert "paused" in line
+    assert "dead letter" not in said
 
 
 @extended

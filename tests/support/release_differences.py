@@ -26,19 +26,17 @@ INTENDED: dict[str, list[str]] = {
     "an Outbox in SQLite imports the internal `attempt_rows`, which needs no PostgreSQL": [
         "test_a_program_without_postgresql_imports_none_of_it",
     ],
-}
-"""By reason, the names of tests, with their file if another test has the same name. `*` stands for
-any text. A release empties this list."""
-
-MAY_PASS: dict[str, list[str]] = {
-    "a service discards a failing message's older copies, so fewer of them become dead letters": [
+    "without a handler's key, copies from before a rejection leave no further dead letter": [
         "test_any_one_dead_letter_can_be_redriven[*-unkeyed]",
         "test_its_copies_are_dead_letters_without_a_call[raises]",
         "test_its_copies_are_dead_letters_without_a_call[nacks]",
+        "test_its_copies_are_dead_letters_without_a_call[rejects]",
+        "test_its_copies_are_dead_letters_without_a_call[too-large]",
         "test_replicas_reject_each_copy_and_their_redrive_has_one_effect",
     ],
 }
-"""Like `INTENDED`, for tests whose outdated expectation still holds in some orders of events."""
+"""By reason, the names of tests, with their file if another test has the same name. `*` stands for
+any text. A release empties this list."""
 
 PUBLIC_MODULES = (
     "ciphermq",
@@ -124,7 +122,7 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     items[:] = [item for item in items if not _needs_cluster(item)]
     for item in items:
         known_as = (item.name, f"{item.path.name}::{item.name}")
-        for reason, names in (INTENDED | MAY_PASS).items():
+        for reason, names in INTENDED.items():
             patterns = [name.replace("[", "[[]") for name in names]
             if any(fnmatchcase(each, pattern) for each in known_as for pattern in patterns):
-                item.add_marker(pytest.mark.xfail(reason=reason, strict=reason in INTENDED))
+                item.add_marker(pytest.mark.xfail(reason=reason, strict=True))

@@ -6,9 +6,9 @@ message may crash the process, and the next attempt may go to another replica. A
 succeeds at its first delivery gets no row.
 
 If the sender resends a message that was already rejected, that copy becomes a dead letter too,
-without a handler call. Such a copy is never just deleted, because the first dead letter may have
-been purged, or lost in a restore. Each dead letter also gets a row of its own. If an operator moves
-a dead letter back to its queue (a redrive), that row tells the service to handle it again.
+without a handler call. A copy from before the rejection may be discarded instead: see the module
+`dead_letter_check`. Each dead letter also gets a row of its own. If an operator moves a dead letter
+back to its queue (a redrive), that row tells the service to handle it again.
 
 The message's row also stores when the next attempt is due. Asking the broker to delay the message
 is not enough: that delay ends when the broker restarts, and it doesn't apply to copies that the
@@ -19,7 +19,7 @@ from __future__ import annotations
 
 import json
 import threading
-from typing import Final
+from typing import Final, NamedTuple
 
 from ciphermq._common import clock, limits
 from ciphermq._common.clock import now_ms
@@ -29,6 +29,7 @@ from ciphermq.client.database.operations import Operation, Sql
 from ciphermq.client.receiving import settlements
 from ciphermq.client.receiving.messages import Message
 from ciphermq.client.receiving.settlements import Disposition, Settlement
+from ciphermq.protocol import ids
 from ciphermq.protocol.retry_policy import Reject, RetryPolicy, backoff
 from ciphermq.service import failure_policy
 from ciphermq.service.backoff import HandlerBackoff
@@ -54,6 +55,13 @@ SCHEMA: Final = (
 """The table's migrations, which are the same in SQLite and in PostgreSQL."""
 
 FURTHER_COPY: Final = settlements.reject("rejected-before", "another copy of it was rejected")
+
+
+class FirstDeadLetter(NamedTuple):
+    """The dead letter that a message's rejection has made, unless the broker has lost it."""
+
+    broker_id: str
+    rejected_ms: int
 
 
 class CrashIsolation:
@@ -102,7 +110,7 @@ class MessageHistory:
     ) -> None:
         """Create the history. `max_tries` is the queue's current limit on attempts, if known.
         `backoff` chooses the pauses between attempts, if the handler has such a function. `has_key`
-        says whether it has a `key`, and `may_discard` whether a newer copy may replace this one.
+        says whether it has a `key`, and `may_discard` whether another copy may replace this one.
         """
         origin = message.origin
         self._message = message
@@ -116,6 +124,11 @@ class MessageHistory:
         self._backoff = backoff if backoff is not None and backoff.applies_to(message) else None
         self.earlier_failures = 0
         """How many calls for this message failed before the current one. `end` sets this."""
+        self.first_dead_letter: FirstDeadLetter | None = None
+        """The dead letter that may make this copy surplus. If `begin` or `end` sets this, it only
+        releases the copy. The caller then looks for that dead letter, and calls `keep_copy` if the
+        broker lacks it.
+        """
 
     def exists(self) -> Operation[bool]:
         """Return whether any attempt has been recorded for the message. This operation writes
@@ -151,7 +164,10 @@ class MessageHistory:
         the earlier ones. If a broker drops that copy, the sender still lacks its receipt, and
         resends the message. That is no longer so once the message has been rejected.
         """
-        return self._may_discard and not self._is_redriven and self._copy < row.copy
+        if not self._may_discard or self._is_redriven:
+            return False
+        # A copy that is delivered for the first time may be a redriven dead letter.
+        return self._message.origin.redeliveries > 0 and self._copy < row.copy
 
     def _pause(self, row: AttemptRow, timeout: float, *, is_exhausted: bool) -> Operation[float]:
         """Return the seconds until the next attempt is due, or 0 if it may begin now."""
@@ -223,6 +239,12 @@ class MessageHistory:
             yield from self._reject(outcome)
         return outcome
 
+    def keep_copy(self) -> Operation[Settlement]:
+        """Make this copy a dead letter too, unless the message has been redriven meanwhile."""
+        self._may_discard = False
+        row = yield from self._lock()
+        return (yield from self._settle_ended(row)) if row.rejected else settlements.release()
+
     def forget(self) -> Operation[None]:
         """Delete the attempt counts of a message that is done. They are no longer needed, because
         the Inbox drops any later copy as a duplicate.
@@ -231,6 +253,7 @@ class MessageHistory:
 
     def _lock(self) -> Operation[AttemptRow]:
         """Lock and return the message's row, which is created if needed."""
+        self.first_dead_letter = None  # the transaction may be a repetition
         row = yield from attempt_rows.lock(self._key, now_ms())
         # An empty `last_copy` means that the row is new. We delete old rows whenever the table
         # grows, which keeps its size bounded.
@@ -256,16 +279,36 @@ class MessageHistory:
         if row.last_copy.startswith(PENDING):
             reason, detail = json.loads(row.last_copy.removeprefix(PENDING))
             return (yield from self._reject(settlements.reject(reason, detail)))
+        if self._may_discard and self._predates_rejection(row):
+            first = yield from attempt_rows.read(f"{self._key} {row.copy}")
+            if first is not None and first.last_copy:  # 2.0.0b6 and older store no index
+                broker_id = ids.message_id(bytes.fromhex(row.copy), int(first.last_copy))
+                self.first_dead_letter = FirstDeadLetter(broker_id, row.at_ms)
+                return settlements.release()
         return (yield from self._dead_letter(FURTHER_COPY))
+
+    def _predates_rejection(self, row: AttemptRow) -> bool:
+        """Return whether this copy was sealed before the message's rejection.
+
+        The sender of a later copy waits for a receipt, which a discarded copy doesn't get. If that
+        sender's clock is behind, it resends the message until a copy's time is late enough.
+        """
+        sealed_ms = int(self._copy, 16) >> ids.TIME_SHIFT
+        return self._copy < row.copy or sealed_ms < row.at_ms
 
     def _reject(self, rejection: Settlement) -> Operation[Settlement]:
         yield from self._store_rejected(self._copy)
         return (yield from self._dead_letter(rejection))
 
     def _dead_letter(self, rejection: Settlement) -> Operation[Settlement]:
+        # The broker knows a dead letter by its batch and its index in that batch.
+        carrier = self._message.origin.carrier
+        index = "" if carrier is None else str(carrier.start + self._message.index)
         yield Sql(
-            "INSERT INTO ciphermq_service_attempts VALUES ($1::text, 0, 0, 1, '', $2::bigint)",
+            "INSERT INTO ciphermq_service_attempts"
+            " VALUES ($1::text, 0, 0, 1, $2::text, $3::bigint)",
             self._dead_letter_key,
+            index,
             now_ms(),
         )
         return rejection

@@ -27,6 +27,7 @@ from ciphermq.errors import (
 )
 from ciphermq.service import failure_policy
 from ciphermq.service.attempt_counts import FURTHER_COPY, CrashIsolation, MessageHistory
+from ciphermq.service.calls.dead_letter_check import DeadLetterCheck
 from ciphermq.service.calls.handler_message import HandlerMessage
 from ciphermq.service.calls.progress import ProgressReports
 from ciphermq.service.calls.queue_limit import QueueLimit
@@ -47,6 +48,7 @@ class CallSource(NamedTuple):
     inbox: InboxBase
     max_tries: QueueLimit
     progress: ProgressReports
+    dead_letters: DeadLetterCheck
 
 
 class CallRecords:
@@ -98,6 +100,7 @@ class CallRecords:
             instead = database.update_history(history.begin(self._handler.timeout, self._isolation))
             if instead is None:
                 return None
+            instead = self._settle_copy(source, message, history) or instead
             error = None
             if instead.reason == "timeout":
                 error = TimeoutError(
@@ -193,7 +196,9 @@ class CallRecords:
                 outcome = self._database.update_history(
                     history.end(requested, is_late=call.is_late)
                 )
-                if requested.action is Disposition.NACK and outcome.delay is not None:
+                if history.first_dead_letter is not None:
+                    outcome = self._settle_copy(source, message, history) or outcome
+                elif requested.action is Disposition.NACK and outcome.delay is not None:
                     retry["failures"] = history.earlier_failures + 1
                     retry["retry_in_seconds"] = round(outcome.delay, 1)
                 if call.is_late:
@@ -234,17 +239,34 @@ class CallRecords:
     def _history(self, message: Message, max_tries: int | None = None) -> MessageHistory:
         handler, origin = self._handler, message.origin
         has_key = handler.key is not None
-        # With a `key`, the first copy holds the message's place in the order. And a copy that is
-        # delivered for the first time may be a dead letter that an operator has redriven.
-        may_discard = bool(origin.receipts and origin.count == 1 and origin.redeliveries)
+        # With a `key`, the first copy holds the message's place in the order.
+        may_discard = bool(origin.receipts) and origin.count == 1 and not has_key
         return MessageHistory(
             handler.queue,
             message,
             max_tries,
             handler.backoff,
             has_key=has_key,
-            may_discard=may_discard and not has_key,
+            may_discard=may_discard,
         )
+
+    def _settle_copy(
+        self, source: CallSource, message: Message, history: MessageHistory
+    ) -> Settlement | None:
+        """Return the settlement of a copy that a dead letter may make surplus, or else None."""
+        if history.first_dead_letter is None:
+            return None
+        if source.inbox.has_done(message):
+            self.forget(message)
+            return settlements.ACK
+        settlement = source.dead_letters.settlement_of(message, history.first_dead_letter)
+        if settlement is not None:
+            return settlement
+        if message.settling.timed_out & message.bits:
+            # The timeout has requeued the copy. If we recorded the copy as a dead letter, its next
+            # delivery would pass for a redrive.
+            return settlements.release()
+        return self._database.update_history(history.keep_copy())
 
     def _confirm_rejection(
         self,

@@ -24,6 +24,7 @@ from ciphermq.service.call_slots import SERVICE_SPARE_CALLS
 from ciphermq.service.calls.base_caller import BaseCaller
 from ciphermq.service.calls.borrowed_loop import BorrowedLoop
 from ciphermq.service.calls.call_records import CallSource
+from ciphermq.service.calls.dead_letter_check import DeadLetterCheck
 from ciphermq.service.calls.group_key import GroupKeyWatch
 from ciphermq.service.calls.handler_calls import HandlerCaller
 from ciphermq.service.calls.progress import ProgressReports
@@ -239,7 +240,7 @@ class QueueWorker:
                     return
             caller = cast("HandlerCaller", self._caller)  # no other caller has an async receiver
             with self._open_inbox() as inbox:
-                await self._run_receiver(client, loop, inbox, caller.dispatch_async)
+                await self._run_receiver(client, loop, inbox, caller.dispatch_async, blocks=False)
         finally:
             self._receiving = False
             loop.returned = True
@@ -260,20 +261,21 @@ class QueueWorker:
     def _receive_blocking(self, client: Client, loop: BorrowedLoop) -> None:
         try:
             with self._open_inbox() as inbox:
-                self._run_receiver(sync.Client(loop, client), loop, inbox, self._caller.dispatch)
+                self._run_receiver(client, loop, inbox, self._caller.dispatch, blocks=True)
         finally:
             django_connections.close_all()  # this thread is about to end
 
     def _run_receiver(
-        self, client: Client | sync.Client, loop: BorrowedLoop, inbox: Any, dispatch: Any
+        self, client: Client, loop: BorrowedLoop, inbox: Any, dispatch: Any, *, blocks: bool
     ) -> Any:
-        """Create the receiver and run it. For an async client, return the coroutine to await."""
+        """Create the receiver and run it. Unless it `blocks`, return the coroutine to await."""
         handler = self.handler
         # If the receiver itself refused an oversized message, it would return no receipt, and the
         # sender would keep resending the message. So we let the receiver accept anything that an
         # Outbox can send, and apply the handler's `max_size` later, in the call.
         largest = max(handler.max_size, SERVICE_MAX_SIZE)
-        receiver = self._receiver = client.receiver(
+        owner: Client | sync.Client = sync.Client(loop, client) if blocks else client
+        receiver = self._receiver = owner.receiver(
             handler.queue,
             inbox=inbox,
             prefetch=self._prefetch(),
@@ -301,7 +303,8 @@ class QueueWorker:
         scheduler = receiver.new_scheduler(self._caller, options)
         self._schedulers = [*filter(_has_hung_call, self._schedulers), scheduler]
         self._progress = ProgressReports(scheduler, receiver.source.on_paused)
-        source = CallSource(inbox, QueueLimit(receiver.source.counts, loop), self._progress)
+        limit = QueueLimit(receiver.source.counts, loop)
+        source = CallSource(inbox, limit, self._progress, DeadLetterCheck(client, handler, loop))
         return receiver.run_calls(scheduler, partial(dispatch, source), passes_call=True)
 
     def _prefetch(self) -> int:
