@@ -285,7 +285,7 @@ def a_services_message_has_its_effect_once_or_is_rejected(ledger: Ledger) -> Ite
 def a_rejected_message_is_a_dead_letter_and_has_one_effect_when_redriven(
     ledger: Ledger,
 ) -> Iterator[str]:
-    """Each further copy of the message is a dead letter too, and all copies are redriven."""
+    """Further copies of the message may be dead letters too, and all are redriven."""
     for number, count in ledger.record(Books).redriven.items():
         if count != 1:
             yield f"order {number} had its effect {count} times after the redrive"
