@@ -136,6 +136,15 @@ class MessageHistory:
         """
         return (yield from attempt_rows.read(self._key)) is not None
 
+    def rest_of_pause(self) -> Operation[float]:
+        """Return the seconds for which `begin` would release this copy without changing anything,
+        or 0 if `begin` must decide. This operation writes nothing.
+        """
+        row = yield from attempt_rows.read(self._key)
+        if row is None or not row.is_waiting or row.copy != self._copy:
+            return 0
+        return (yield from self._pause(row, 0, is_exhausted=False))
+
     def begin(self, timeout: float, isolation: CrashIsolation) -> Operation[Settlement | None]:
         """Record that a call begins and return None, or return the settlement to apply instead of
         calling the handler.

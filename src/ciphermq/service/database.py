@@ -152,6 +152,10 @@ class ServiceDatabase(ABC):
         """
 
     @abstractmethod
+    def read_history(self, operation: Operation[T]) -> T:
+        """Do what `update_history` does, for an operation that changes and locks nothing."""
+
+    @abstractmethod
     def inbox(self) -> AbstractContextManager[Any]:
         """Return a context manager that yields the Inbox for a receiver in this thread."""
 

@@ -76,14 +76,32 @@ class CallRecords:
         self._isolation = isolation
         self._on_error = on_error
         self._conflicts = ConflictRetries()
+        self._expects_paused = False
+        """Whether the last redelivery has come before the end of its pause."""
         self._to_undo: deque[tuple[str | None, str]] = deque(maxlen=_MOST_TO_UNDO)
         """The sender and the id of each message whose last call was no attempt, but is still on
         record as one, because SQLite was locked.
         """
 
+    def postponement(self, message: Message) -> Settlement | None:
+        """Return the release of a message that is still paused, or None if `start` must decide.
+
+        A restarted broker redelivers all paused messages ahead of newer ones, so putting one back
+        must need no lock and no commit. Such messages come in long series. We look only during a
+        series, which spares other calls the query.
+        """
+        if not (self._expects_paused and message.redelivered):
+            return None
+        with self.pausing_in_outages():
+            delay = self._database.read_history(self._history(message).rest_of_pause())
+        self._expects_paused = bool(delay)
+        return settlements.release(delay) if delay else None
+
     def start(self, source: CallSource, message: Message) -> Settlement | None:
         """Record that an attempt begins and return None, or return a settlement if the handler must
         not be called."""
+        if (postponement := self.postponement(message)) is not None:
+            return postponement
         database = self._database
         with self.pausing_in_outages():
             # We get here for a redelivery, or for a message that its sender has resent. After a
@@ -100,6 +118,7 @@ class CallRecords:
             instead = database.update_history(history.begin(self._handler.timeout, self._isolation))
             if instead is None:
                 return None
+            self._expects_paused = bool(instead.delay)
             instead = self._settle_copy(source, message, history) or instead
             error = None
             if instead.reason == "timeout":

@@ -186,9 +186,12 @@ class ClaimedCaller(BaseCaller):
 
     def _take(self, claim: Claim, message: Message) -> Settlement | None:
         """Take the claim on the message and return None. If the handler must not run, because the
-        message is done, refused or claimed by another worker, return the settlement to apply
-        instead.
+        message is done, refused, paused or claimed by another worker, return the settlement to
+        apply instead.
         """
+        if (postponement := self.records.postponement(message)) is not None:
+            self.records.database_failed = False
+            return postponement
         with self.records.pausing_in_outages():
             known = self._claims.store.take(claim, message)
         self.records.database_failed = False

@@ -208,6 +208,9 @@ class PostgresDatabase(ServiceDatabase):
     def update_history(self, operation: Operation[T]) -> T:
         return self._inbox.connection.run(operation)
 
+    def read_history(self, operation: Operation[T]) -> T:
+        return self._inbox.connection.read(operation)
+
     def inbox(self) -> AbstractContextManager[PostgresInbox]:
         self._inbox.connection.reserve()
         return nullcontext(self._inbox)

@@ -130,6 +130,14 @@ class SqliteDatabase(ServiceDatabase):
             return perform_on(store, operation)
 
     def update_history(self, operation: Operation[T]) -> T:
+        with self._connect_to_history() as store, store.transaction():
+            return perform_on(store, operation)
+
+    def read_history(self, operation: Operation[T]) -> T:
+        with self._connect_to_history() as store:
+            return perform_on(store, operation)
+
+    def _connect_to_history(self) -> closing[SqliteStore]:
         self.check_not_replaced()
         store = SqliteStore(
             self._file(),
@@ -138,8 +146,7 @@ class SqliteDatabase(ServiceDatabase):
             failure=InboxError,
             guest=True,
         )
-        with closing(store), store.transaction():
-            return perform_on(store, operation)
+        return closing(store)
 
     @contextmanager
     def inbox_for_threads(self) -> Iterator[Inbox]:
