@@ -59,7 +59,7 @@ class ClusterAssembly:
         move = None
         store_ids = None
         if isinstance(catalog, PostgresCatalog):
-            store_ids = PostgresStoreIds(catalog, settings.storage.directory, pending)
+            store_ids = PostgresStoreIds(catalog, settings.storage.directory, section.kind, pending)
         if section.kind == "embedded":
             if pending is not None:
                 move = _move_to_journal(settings, pending, catalog, embedded)

@@ -76,6 +76,8 @@ class StoreIds(Protocol):
 class EngineMove(Protocol):
     """Moves messages from the former engine into the current one while clients are served."""
 
+    on_begun: Callable[[], Awaitable[None]] | None
+    """Awaited by `start` once the move can no longer be refused, and before any message moves."""
     on_emptied: Callable[[], None]
     """Called when the former engine has no more to give, before the move is reported complete."""
 

@@ -314,14 +314,18 @@ class Server:
             if self._store_ids is not None:
                 await self._store_ids.prepare()
             await engine.start()
-            if move is not None:
+            if move is None:
+                await self._set_store_id()
+            else:
+                # The new engine takes over the store id before it gets any message. A later
+                # handover could hide that the new engine has lost some of those messages.
+                move.on_begun = self._set_store_id
                 await move.start(self._failed)
             if self._sharing is not None:
                 # Check again whether other servers have newer CRLs, because starting the engine may
                 # have taken minutes.
                 await self._sharing.compare()
             directory = self._settings.storage.directory
-            await self._set_store_id()
             await self.context.keys.restored.load(directory, catalog)
             await self.context.keys.restore_group_queues()
             where = self.listener.start()

@@ -102,6 +102,13 @@ class MovingServer:
         config = str(self.stage.deployment.config)
         self.process = self.stage.start("broker", "server", "--config", config, settings=settings)
 
+    def crash_before(self, method: str) -> None:
+        """Run a server until it calls a method of `ciphermq.cluster.move`, which kills it."""
+        settings = {"PYTHONPATH": str(HOOKS), "MOVE_WINDOW": str(WINDOW), "KILL_BEFORE": method}
+        config = str(self.stage.deployment.config)
+        self.process = self.stage.start("broker", "server", "--config", config, settings=settings)
+        assert self.process.wait(WAIT) == -signal.SIGKILL, self.process.output
+
     async def logs(self, pattern: str) -> None:
         await asyncio.to_thread(self.process.wait_for, pattern)
 
@@ -293,8 +300,40 @@ async def test_the_store_id_follows_the_queues_and_an_emptied_journal_has_anothe
         assert (await server.store_id()).partition("+")[0] != before
 
 
-async def test_a_cluster_that_has_queues_keeps_its_store_id_at_a_move(server: MovingServer) -> None:
+async def test_crashes_around_the_handover_keep_the_store_id(server: MovingServer) -> None:
+    before = await server.store_id()
     await asyncio.to_thread(server.stage.register, "bob")
+    for kind, mover in (
+        ("rabbitmq", "to_cluster.MoveToCluster"),
+        ("embedded", "to_journal.MoveToJournal"),
+    ):
+        server.process.kill()
+        server.configure(kind)
+        server.note_file.ask(kind)
+        for method in (
+            "progress.MoveProgress.begin",
+            "store_ids.PostgresStoreIds.reported",
+            f"{mover}._move",
+        ):
+            await asyncio.to_thread(server.crash_before, method)
+        await asyncio.to_thread(server.start)
+        await server.reaches(lambda note: note.complete)
+        assert await server.store_id() == before
+
+
+@pytest.mark.parametrize("has_abandoned_move", [False, True])
+async def test_a_cluster_that_has_queues_keeps_its_store_id_at_a_move(
+    server: MovingServer, has_abandoned_move: bool
+) -> None:
+    await asyncio.to_thread(server.stage.register, "bob")
+    if has_abandoned_move:
+        server.configure("embedded")  # the journal's own id is then the same at both moves
+        await asyncio.to_thread(server.restart)
+        server.process.kill()
+        server.configure("rabbitmq")
+        server.note_file.ask("rabbitmq")
+        await asyncio.to_thread(server.crash_before, "progress.MoveProgress.begin")
+        assert server.note_file.refuse("given up")
     server.configure("rabbitmq")
     await asyncio.to_thread(server.restart)
     await asyncio.to_thread(server.stage.register, "alice")

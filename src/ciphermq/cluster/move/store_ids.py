@@ -7,6 +7,10 @@ in a file, so that all servers agree, and so that it is lost together with the d
 
 A real loss changes the own id, and so the reported id too. The store that the queues have left gets
 a random id, because clients must notice if a server is started on that emptied store.
+
+A move's first steps make the new store look as if it were in use. So the decision to hand the id
+over is recorded before those steps, in a row "move to ENGINE", where a start after a crash finds
+it. That row is deleted before the engine serves any client.
 """
 
 from __future__ import annotations
@@ -19,7 +23,7 @@ from ciphermq.cluster.catalog.topology import PostgresTopology
 from ciphermq.server.catalog import PostgresCatalog
 from ciphermq.server.lost_names import store_id_of
 from ciphermq.server.storage.marker import INNER, read_marker
-from ciphermq.server.storage.move_note import MoveNote
+from ciphermq.server.storage.move_note import EngineKind, MoveNote
 
 _CREATE: Final = """
     CREATE TABLE IF NOT EXISTS ciphermq_store_ids (
@@ -28,6 +32,7 @@ _CREATE: Final = """
 """
 _EXISTS: Final = "SELECT to_regclass('ciphermq_store_ids') IS NOT NULL"
 _READ: Final = "SELECT loss, reported FROM ciphermq_store_ids WHERE store = $1"
+_DELETE: Final = "DELETE FROM ciphermq_store_ids WHERE store = $1"
 _WRITE: Final = """
     INSERT INTO ciphermq_store_ids VALUES ($1, $2, $3)
     ON CONFLICT (store) DO UPDATE SET loss = excluded.loss, reported = excluded.reported
@@ -37,11 +42,15 @@ _WRITE: Final = """
 class PostgresStoreIds:
     """Implements `ciphermq.server.cluster_parts.StoreIds`. Its methods raise `CatalogError`."""
 
-    def __init__(self, catalog: PostgresCatalog, directory: Path, move: MoveNote | None) -> None:
+    def __init__(
+        self, catalog: PostgresCatalog, directory: Path, engine: EngineKind, move: MoveNote | None
+    ) -> None:
         """`directory` is the data directory, and `move` the move that this start carries out."""
         self._catalog = catalog
         self._directory = directory
         self._move = move
+        self._decision = f"move to {engine}"
+        """The key of the row that names the source of an unfinished handover to this engine."""
         self._source = ""
         """The own id of the store whose reported id this server takes over, or "" for none."""
 
@@ -51,19 +60,35 @@ class PostgresStoreIds:
         A move can also bring further messages to a store that already serves clients. Such a store
         keeps its id.
         """
-        if self._move is None or not self._move.begins:
+        if self._move is None:
             return
-        topology = PostgresTopology(self._catalog.pool)
+        pool = self._catalog.pool
+        topology = PostgresTopology(pool)
         await topology.start()
         has_moved_back = await topology.has_moved_back()
         if self._move.target == "embedded":
-            if not has_moved_back:
-                loss = await topology.losses.last()
-                self._source = store_id_of(self._catalog.identity, "", loss=loss)
-        elif has_moved_back or not (await topology.read()).queues:
+            is_target_unused = not has_moved_back
+            source = store_id_of(self._catalog.identity, "", loss=await topology.losses.last())
+        else:
+            is_target_unused = has_moved_back or not (await topology.read()).queues
             marker = read_marker(self._directory / INNER)
-            if marker is not None and marker.journal:
-                self._source = store_id_of(marker.catalog, marker.journal, loss=marker.loss)
+            if marker is None or not marker.journal:
+                return
+            source = store_id_of(marker.catalog, marker.journal, loss=marker.loss)
+
+        async def record_decision(connection: Any) -> None:
+            await connection.execute(_CREATE)
+            await _write(connection, self._decision, source)
+
+        if self._move.begins and is_target_unused:
+            await pool.ask(record_decision)
+            self._source = source
+        elif await pool.ask(self._recorded_source) == source:
+            self._source = source
+
+    async def _recorded_source(self, connection: Any) -> str:
+        row = await _read(connection, self._decision)
+        return "" if row is None else str(row["reported"])
 
     async def reported(self, own: str) -> str:
         """Return the id that the store with the id `own` reports to its clients."""
@@ -72,13 +97,21 @@ class PostgresStoreIds:
 
         async def hand_over(connection: Any) -> None:
             async with connection.transaction():
-                await connection.execute(_CREATE)
                 await _write(connection, self._source, chance.ids.randbytes(16).hex())
                 await _write(connection, own, reported)
+                await connection.execute(_DELETE, self._decision)
 
         if self._source:
             await pool.ask(hand_over)
+        elif await pool.ask(self._recorded_source):
+            # A move was given up, and clients now get to know this store by its present id. So a
+            # later move must decide anew.
+            await pool.ask(lambda each: each.execute(_DELETE, self._decision))
         return reported
+
+
+async def _read(connection: Any, store: str) -> Any:
+    return await connection.fetchrow(_READ, store) if await connection.fetchval(_EXISTS) else None
 
 
 async def _write(connection: Any, own: str, reported: str) -> None:
@@ -88,7 +121,7 @@ async def _write(connection: Any, own: str, reported: str) -> None:
 
 async def _look_up(connection: Any, own: str) -> str:
     store, _, loss = own.partition("+")
-    row = await connection.fetchrow(_READ, store) if await connection.fetchval(_EXISTS) else None
+    row = await _read(connection, store)
     if row is None:
         return own
     reported = str(row["reported"])

@@ -77,6 +77,7 @@ class MoveToCluster:
         self._copying: asyncio.Task[None] | None = None
         self._outgoing: OutgoingQueues
         self._payloads: PayloadsToCluster
+        self.on_begun: Callable[[], Awaitable[None]] | None = None
         self.on_emptied: Callable[[], None] = lambda: None
         self._stopping = False
         self._moving: asyncio.Task[None] | None = None
@@ -123,6 +124,8 @@ class MoveToCluster:
         for name in outgoing.ready():
             target.arrivals.expect(name, outgoing.messages(name))
         await self._progress.begin()
+        if self.on_begun is not None:
+            await self.on_begun()
         _log.info("messages move to RabbitMQ", messages=self._left().to_move)
         self._moving = fail_after(self._move(), on_failure)
 

@@ -68,6 +68,7 @@ class MoveToJournal:
         """The queues that an earlier move to the journal has emptied and left in RabbitMQ."""
         self._batches: dict[str, int] = {}
         """How many batches each queue still has in RabbitMQ, as far as is known."""
+        self.on_begun: Callable[[], Awaitable[None]] | None = None
         self.on_emptied: Callable[[], None] = lambda: None
         self._stopping = False
         self._moving: asyncio.Task[None] | None = None
@@ -96,6 +97,8 @@ class MoveToJournal:
         for name, batches in self._batches.items():
             self._target.arrivals.expect(name, batches)
         await self._progress.begin()
+        if self.on_begun is not None:
+            await self.on_begun()
         _log.info("messages move to the journal", batches=sum(self._batches.values()))
         self._moving = fail_after(self._move(), on_failure)
 

@@ -6,10 +6,13 @@ With `INTERRUPT_MOVE`, the server signals itself in the middle of a move. A test
 moment from outside: the server can move everything between two updates of its note. The value is
 ``SIGNAL FIRST DELAY LAST``: the signal comes DELAY seconds after this process has moved FIRST
 messages, or when it has moved LAST, if that is sooner.
+
+With `KILL_BEFORE`, the server kills itself when it calls that method of `ciphermq.cluster.move`.
 """
 
 import asyncio
 import os
+import pkgutil
 import signal
 from importlib import import_module
 from importlib.util import find_spec
@@ -68,3 +71,7 @@ for path, value in (CURRENT if is_current else RELEASE_B1).items():
 if interruption := os.environ.get("INTERRUPT_MOVE"):
     module = import_module(f"ciphermq.{'cluster' if is_current else 'server'}.move.progress")
     module.MoveProgress.moved = InterruptingCounter(*interruption.split())
+
+if fatal_method := os.environ.get("KILL_BEFORE"):
+    owner, _, method = f"ciphermq.cluster.move.{fatal_method}".rpartition(".")
+    setattr(pkgutil.resolve_name(owner), method, lambda *_: signal.raise_signal(signal.SIGKILL))
