@@ -2,19 +2,21 @@
 
 from __future__ import annotations
 
+import asyncio
 import itertools
 import sqlite3
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, nullcontext
 
 import pytest
-from django.db import transaction
+from django.db import connections, transaction
 from sqlalchemy import create_engine, text
-from sqlalchemy.orm import sessionmaker
+from sqlalchemy.orm import scoped_session, sessionmaker
 
 from ciphermq import Requeue, Service
+from ciphermq.client import sqlite_locks
 from ciphermq.client.sqlite import SqliteStore
 from ciphermq.errors import StoreError
 from ciphermq.service.sqlite import database as sqlite_database
@@ -53,7 +55,7 @@ class Django:
 
     @contextmanager
     def reader(self):
-        yield self.database
+        yield connections[self.database.alias]
 
     @contextmanager
     def begin(self):
@@ -77,6 +79,13 @@ class Alchemy:
     def begin(self):
         with self.database.begin() as db, db.begin_nested():
             yield db
+
+
+class ScopedAlchemy(Alchemy):
+    def __init__(self, file):
+        super().__init__(file)
+        self.database = scoped_session(self.database)
+        self.reader = lambda: nullcontext(self.database())
 
 
 @pytest.fixture(params=[Django, Alchemy])
@@ -202,6 +211,63 @@ def test_the_wait_for_a_long_read_is_outside_the_handlers_timeout(orm, service, 
     assert count_of(service, 'failed_attempts_total{queue="billing"}') == 0
 
 
+@pytest.mark.parametrize(
+    ("orm", "is_async"),
+    [(Django, False), (Alchemy, False), (ScopedAlchemy, False), (Alchemy, True)],
+    indirect=["orm"],
+)
+def test_a_transaction_in_a_handler_without_one_waits_for_a_long_read(
+    is_async, orm, service, file, broker, report, monkeypatch
+):
+    """The read ends only after the handler has met it many times, or has failed."""
+    broker.connect_sync("billing").update_queue("billing", max_tries=1)
+    callers, viewed, is_busy = [], [], sqlite_locks.is_busy
+
+    def view_between_attempts(error):
+        if threading.get_ident() in callers and len(viewed) < 20:
+            viewed.append(run(file, "SELECT * FROM copies"))
+            if len(viewed) == 20:
+                report.rollback()
+        return is_busy(error)
+
+    def job(what: str):
+        callers.append(threading.get_ident())
+        begin_reading(report)
+        with closing(report), orm.reader() as reader:
+            for (number,) in orm.execute(reader, "SELECT number FROM notes"):
+                with service.transaction() as db:
+                    orm.execute(db, f"INSERT INTO copies VALUES ({number})")
+
+    async def async_job(what: str):
+        await asyncio.to_thread(job, what)
+
+    monkeypatch.setattr(sqlite_locks, "is_busy", view_between_attempts)
+    service.handler(senders="billing", transaction=False)(async_job if is_async else job)
+    broker.run(service, database=orm.database)
+    with service.transaction() as db:
+        sent = service.send(db, "job", to="billing")
+    broker.wait_until_idle()
+    assert service.state(sent).status == "done"
+    assert len(callers) == 1
+    assert viewed == [[]] * 20
+    assert run(file, "SELECT * FROM copies") == list(range(ROWS))
+
+
+@pytest.mark.parametrize("orm", [Django], indirect=True)
+def test_a_handler_does_not_wait_for_its_own_read_forever(orm, service, file, broker, report):
+    @service.handler(senders="billing", transaction=False, timeout=1)
+    def job(what: str):
+        begin_reading(report)
+        with service.transaction() as db:
+            report.rollback()
+            orm.execute(db, "INSERT INTO copies VALUES (1)")
+
+    broker.run(service, database=orm.database)
+    with service.transaction() as db:
+        service.send(db, "job", to="billing")
+    until(lambda: run(file, "SELECT * FROM copies") == [1])
+
+
 def test_a_write_gets_its_turn_between_reads_that_always_overlap(file):
     has_written = threading.Event()
 
@@ -256,6 +322,15 @@ def test_a_lock_error_names_wal(is_services, orm, service, report):
     ):
         orm.execute(db, "PRAGMA busy_timeout = 10").fetchall()
         service.send(db, "job", to="billing")
+
+
+@pytest.mark.parametrize("orm", [Django, Alchemy, ScopedAlchemy], indirect=True)
+def test_a_commit_that_fails_behind_a_long_read_keeps_no_lock(orm, service, file, report):
+    begin_reading(report)
+    with orm.reader(), pytest.raises(Exception, match="locked"), service.transaction() as db:
+        orm.execute(db, "PRAGMA busy_timeout = 10").fetchall()
+        orm.execute(db, "INSERT INTO copies VALUES (1)")
+    assert run(file, "SELECT * FROM copies") == []
 
 
 @pytest.mark.parametrize("has_long_read", [False, True])

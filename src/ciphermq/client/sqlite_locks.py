@@ -59,13 +59,13 @@ def waiting_at_most(connection: sqlite3.Connection, seconds: float) -> Iterator[
             connection.execute(f"PRAGMA busy_timeout = {round(former * 1000)}")
 
 
-def keep_trying(connection: sqlite3.Connection, statement: str) -> None:
-    """Repeat a statement until it gets its locks, or the connection's timeout is over.
+def keep_trying(connection: sqlite3.Connection, statement: str, seconds: float = 0.0) -> None:
+    """Repeat a statement until it gets its locks, for `seconds` or else the connection's timeout.
 
     No transaction may be open, so that a failed attempt gives up all its locks.
     """
     now = clock.source.monotonic()
-    deadline = now + timeout_of(connection)
+    deadline = now + (seconds or timeout_of(connection))
     # On a busy site, short reads overlap, and there may never be a moment without a reader. So a
     # few attempts do wait inside SQLite, which keeps new readers out until the present ones have
     # finished. With greenlets no attempt does, because it would also block the lock's holder.

@@ -37,6 +37,7 @@ from ciphermq.service.database import ServiceDatabase, cancellable, is_unavailab
 from ciphermq.service.failure_policy import CallCancelled
 from ciphermq.service.handlers import HandlerDefinition, is_async
 from ciphermq.service.metrics import ServiceMetrics
+from ciphermq.service.orm.sqlite_readers import waiting_for_readers
 from ciphermq.service.orm.view_scope import as_in_async_view, as_in_view
 
 _LONGEST_COPY_DELAY: Final = 10.0
@@ -249,7 +250,7 @@ class ClaimedCaller(BaseCaller):
             raise Requeue("the service stops before the call has begun")
         call.restart_timeout()
         try:
-            with span_of(message):
+            with span_of(message), waiting_for_readers(call):
                 payload = self._decode(message)
                 # We read `message.is_async`, which was fixed when this call began, and not
                 # `self._is_async`. A concurrent call changes the latter if it finds that the

@@ -23,11 +23,13 @@ from importlib import import_module
 from types import TracebackType
 from typing import Any, Final, Self
 
+from ciphermq.client import sqlite_locks
 from ciphermq.client.sqlite import begin_as_a_write_would
 from ciphermq.service.borrowed import Begin, BorrowedConnection, begin_in_postgres
 from ciphermq.service.orm.commit_listeners import CommitListeners, listeners_of
 from ciphermq.service.orm.global_session import GlobalSession
 from ciphermq.service.orm.sqlite_cursors import read_ahead_on
+from ciphermq.service.orm.sqlite_readers import wait_in_handler
 
 _OF_TRANSACTION: Final = ("isolation_level", "postgresql_deferrable", "postgresql_readonly")
 """Execution options that can't be set again inside a transaction."""
@@ -182,6 +184,7 @@ def _continuing(db: Any, session: Any, enclosing: CommitListeners | None) -> Ite
             raw.in_transaction or session.new or session.dirty or session.deleted
         )
         read_ahead_on(connection)
+        wait_in_handler(raw)
         # SQLite needs a BEGIN first, because releasing a savepoint outside a transaction would
         # commit.
         begin_as_a_write_would(raw)
@@ -195,7 +198,7 @@ def _continuing(db: Any, session: Any, enclosing: CommitListeners | None) -> Ite
         raise
     else:
         if is_outermost:
-            with listeners.own_commit():
+            with _unlocking_if_busy(session), listeners.own_commit():
                 session.commit()
             # We call the `after_commit` listeners once `commit()` has returned, because they could
             # not load expired attributes while the commit is in progress.
@@ -205,6 +208,21 @@ def _continuing(db: Any, session: Any, enclosing: CommitListeners | None) -> Ite
     finally:
         if enclosing is None:
             listeners.restore()
+
+
+@contextmanager
+def _unlocking_if_busy(session: Any) -> Iterator[None]:
+    """Roll the session back if the block's commit fails with SQLite's "database is locked".
+
+    SQLite keeps such a transaction open, and closing the session would return its connection to the
+    pool with a lock that keeps everyone else out.
+    """
+    try:
+        yield
+    except Exception as error:
+        if sqlite_locks.is_busy(getattr(error, "orig", error)):
+            session.rollback()
+        raise
 
 
 def _join(session: Any, connection: Any) -> None:

@@ -54,6 +54,7 @@ from ciphermq.service.orm.sources import (
     sqlite_connection,
 )
 from ciphermq.service.orm.sqlite_cursors import read_ahead_beside, read_ahead_on
+from ciphermq.service.orm.sqlite_readers import wait_in_handler
 from ciphermq.service.orm.uncommitted_sends import note_send
 from ciphermq.service.sqlite.alchemy_locking import prepare_engine
 from ciphermq.service.sqlite.database import SqliteDatabase, refuse_async, rows_as_tuples
@@ -192,6 +193,7 @@ class SqliteOrmDatabase(SqliteDatabase):
         def begin(raw: sqlite3.Connection) -> Iterator[None]:
             store = DurableStore(raw, name="outbox", schema=(), failure=StoreError)
             store.check_file = partial(self.check_not_replaced, StoreError)
+            wait_in_handler(raw)
             with self._writers.first(), store.transaction():
                 yield
 
