@@ -353,7 +353,8 @@ class Administration:
     async def redrive(self, queue: str, messages: int | None = None) -> int:
         """Move dead letters back to their original queues, and reset their delivery counts.
 
-        Messages whose queue is gone or full stay where they are.
+        Messages whose queue is gone or full stay where they are. A large redrive may take longer
+        than `request_timeout`, which starts anew whenever the number of dead letters changes.
 
         Args:
             queue: The dead-letter queue, usually `dead.NAME`.
@@ -377,7 +378,17 @@ class Administration:
         """
         queue = arguments.name("queue", queue)
         messages = None if messages is None else arguments.count("messages", messages)
-        moved: int = await self._context.request(frames.Redrive, queue=queue, messages=messages)
+        connection = await self._context.connection.wait_connected(self._context.timeouts.request)
+
+        async def remaining() -> list[object]:
+            rows = await connection.request(frames.List, what="queues", prefix=queue, exact=True)
+            return [row.get("messages_ready") for row in rows if row.get("name") == queue]
+
+        # Several short requests would each reread the dead letters that can't move, and could
+        # redrive a message again that has just failed again. So this is one long request.
+        moved: int = await connection.long_request(
+            frames.Redrive, remaining, queue=queue, messages=messages
+        )
         return moved
 
     async def open_dead_letters(

@@ -127,3 +127,16 @@ async def test_a_redrive_with_a_count_does_not_wait_for_each_confirmation(first,
     assert events.index("confirmed") > 1
     assert await listed(first, "q") == dead[:40]
     assert await listed(first, "dead.q") == dead[40:]
+
+
+async def test_the_count_of_dead_letters_falls_during_a_redrive(first, monkeypatch):
+    """A client waits for a long redrive only while that count changes."""
+    dead = await fill_dead(first, 70)
+    remove = QueueScan.remove
+
+    async def remove_and_await_count(scan, messages):
+        await remove(scan, messages)
+        await until_async(lambda: first.queue("dead.q").messages_ready == len(dead) - scan.taken)
+
+    monkeypatch.setattr(QueueScan, "remove", remove_and_await_count)
+    assert await first.redrive("dead.q") == len(dead)

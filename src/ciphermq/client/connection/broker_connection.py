@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import ssl
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from types import UnionType
 from typing import Any, Final, Protocol, TypeVar, cast
 
@@ -82,6 +83,9 @@ huge number would allocate that many zeros.
 
 _SMALLEST_STEP_MS: Final = 1000
 """A smaller change of the clock skew can come from a pause between two readings of the clocks."""
+
+_PROGRESS_CHECKS: Final = 10
+"""How many times a long request's progress is checked within one request timeout."""
 
 
 class DeliverySink(Protocol):
@@ -229,6 +233,36 @@ class BrokerConnection:
         """
         return await self._answer(self._send_request(kind, members), kind)
 
+    async def long_request(
+        self, kind: type[Request], progress: Callable[[], Awaitable[object]], **members: Any
+    ) -> Any:
+        """Do what `request` does, but restart the timeout whenever `progress` has a new result."""
+        number = self._send_request(kind, members)
+        try:
+            async with asyncio.timeout(self._timeout) as timeout:
+                extending = asyncio.create_task(self._extend_on_progress(timeout, progress))
+                try:
+                    return await self._requests[number]
+                finally:
+                    extending.cancel()
+        except TimeoutError:
+            raise self._unanswered(kind) from None
+        finally:
+            self._requests.pop(number, None)
+            self._kinds.pop(number, None)
+
+    async def _extend_on_progress(
+        self, limit: asyncio.Timeout, progress: Callable[[], Awaitable[object]]
+    ) -> None:
+        previous = None
+        while True:
+            await asyncio.sleep(self._timeout / _PROGRESS_CHECKS)
+            with suppress(CipherMQError):  # a failed check counts as no progress
+                latest = await progress()
+                if previous is not None and latest != previous and not limit.expired():
+                    limit.reschedule(self._loop.time() + self._timeout)
+                previous = latest
+
     def _send_request(self, kind: type[Request], members: dict[str, Any]) -> int:
         if not self.alive or self.transport is None:
             raise self._error or ConnectionLost("the connection is closing")
@@ -253,10 +287,13 @@ class BrokerConnection:
             async with asyncio.timeout(self._timeout):
                 return await answer
         except TimeoutError:
-            raise WaitTimeout(
-                f"the broker ({self.peer}) did not answer {kind.__name__.upper()} within "
-                f"{self._timeout:g} s"
-            ) from None
+            raise self._unanswered(kind) from None
+
+    def _unanswered(self, kind: type[Request]) -> WaitTimeout:
+        return WaitTimeout(
+            f"the broker ({self.peer}) did not answer {kind.__name__.upper()} within "
+            f"{self._timeout:g} s"
+        )
 
     async def consume(
         self,

@@ -303,7 +303,8 @@ class BlockingAdministration:
     def redrive(self, queue: str, messages: int | None = None) -> int:
         """Move dead letters back to their original queues, and reset their delivery counts.
 
-        Messages whose queue is gone or full stay where they are.
+        Messages whose queue is gone or full stay where they are. A large redrive may take longer
+        than `request_timeout`, which starts anew whenever the number of dead letters changes.
 
         Args:
             queue: The dead-letter queue, usually `dead.NAME`.
