@@ -342,8 +342,9 @@ The broker gets the client's own StartOk, with the proxy's properties added. The
 values of the client's TuneOk to the broker's limits.
 
 A client may send the header, StartOk, TuneOk, Open and the first methods of its channels in any
-number of writes, also in one; the proxy keeps what belongs to the broker. It accepts heartbeats in
-every state, and sends them to a client that waits for its broker.
+number of writes, even in one. The proxy buffers whatever follows Open until the broker is ready.
+The proxy accepts heartbeats at every step of the handshake. While a client waits for a broker, the
+proxy itself sends heartbeats to that client.
 
 The proxy chooses a broker after Open, which names the virtual host. It waits for the broker's Start
 and then sends StartOk, TuneOk and Open in one write. That saves two round trips, but needs the

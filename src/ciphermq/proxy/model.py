@@ -205,9 +205,10 @@ class ConsumeRule(_Setting, frozen=True, kw_only=True):
     `queue` may have ``*`` for any characters. `required` refuses messages that are not sealed.
     `signed` refuses sealed messages without their own signature. `unchanged` refuses messages that
     came by another route or were sent directly to another queue. `max_age` refuses messages older
-    than that many seconds; 0 means no limit. Refused messages go to the queue `refused`, by default
-    the queue's name plus ``.refused``. `other_vhosts` lists further virtual hosts whose messages
-    are accepted, because a shovel or federation brings them here.
+    than that many seconds; 0 means no limit. `refused` names the queue that gets the refused
+    messages; for a queue ``orders``, the default is ``orders.refused``. `other_vhosts` lists
+    further virtual hosts whose messages are accepted, because a shovel or federation brings them
+    here.
     """
 
     vhost: str

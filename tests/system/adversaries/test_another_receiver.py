@@ -119,7 +119,7 @@ async def test_cant_make_the_others_open_two_different_contents_under_one_id(
     assert await deliver(broker, bob, split) == CommitmentMismatch.code
 
 
-async def test_cant_pass_it_on_as_sealed_to_somebody_else_in_its_senders_name(
+async def test_cant_make_a_third_client_believe_that_the_sender_sealed_the_batch_for_that_client(
     broker: Broker, carol: Client, mallory: Client, sealed: bytes, key: bytes
 ) -> None:
     passed_on = readdressed(sealed, key, carol)

@@ -125,7 +125,7 @@ def unbind(
     key: KeyOption = "",
     as_json: JsonOption = False,
 ) -> None:
-    """Undo a `bind` with the same key.
+    """Remove a binding. Give the same `--key` that you gave to `bind`.
 
     A running service or subscriber restores its own binding within seconds. To end its
     subscription, stop it first, or take away its right to the exchange.
