@@ -92,6 +92,8 @@ class Shop:
             shutil.rmtree(self.folder, ignore_errors=True)
             self.folder.mkdir()
             for side, table in _SQLITE_TABLES.items():
+                # A service would switch the file itself, and warn about backups in each round.
+                self._rows(side, "PRAGMA journal_mode = WAL")
                 self._rows(side, table)
         else:
             self.db.execute(_TABLES)

@@ -29,6 +29,7 @@ def test_every_part_is_measured_for_every_system(tmp_path: Path) -> None:
         text=True,
     )
     assert done.returncode == 0, done.stderr
+    assert "switched to WAL" not in done.stderr
     result = json.loads((tmp_path / "result").read_text())
     rows = result["rows"]
     assert rows.keys() == transactions._ROWS.keys()
