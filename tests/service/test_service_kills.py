@@ -22,6 +22,10 @@ import asyncio, os, time
 import ciphermq
 
 service = ciphermq.Service("billing", database=os.environ.get("DATABASE", "billing.db"))
+
+def same_key(order):
+    print(f"job {order['id']} is read", flush=True)
+    return "one"
 """
 SLOW = """
 @service.handler(senders="shop", timeout=3600, max_size=2**22, backoff=lambda _: 0, {options})
@@ -51,7 +55,7 @@ def states(monkeypatch) -> list[BrokerState]:
         ("sqlite", SLOW.format(options="concurrency=1")),
         ("sqlite", SLOW.format(options="concurrency=1, key=lambda order: order['id']")),
         ("postgres", SLOW_ASYNC.format(options="concurrency=1")),
-        ("postgres", SLOW.format(options="concurrency=2, key=lambda order: 'one'")),
+        ("postgres", SLOW.format(options="concurrency=2, key=same_key")),
     ],
     ids=["prefetched", "other-keys", "async", "same-key"],
     indirect=["where"],
@@ -67,15 +71,18 @@ def test_kills_make_only_the_running_job_a_candidate(
         sender.send(json.dumps({"id": 6, "large": os.urandom(limits.MIB).hex()}).encode())
     queue = states[-1].queue("billing")
 
-    def count_blamed():
-        return sum((each.bits & ~each.blameless).bit_count() for each in list(queue.held.values()))
+    def only_first_is_blamed():
+        first, *others = (each.bits & ~each.blameless for each in list(queue.held.values()))
+        return first == 1 and not any(others)
 
     for kills in range(CRASHES_BEFORE_ISOLATION):
         with started(broker, tmp_path, HEAD + handler) as worker:
             worker.wait_for("a job runs")
             until(lambda: queue.unacked == 7, "all jobs are prefetched")
+            if "same_key" in handler:  # the second thread goes on reading
+                worker.wait_for("job 6 is read")
             if kills:
-                until(lambda: count_blamed() == 1, "the worker has reported its waiting jobs")
+                until(only_first_is_blamed, "the worker has reported its waiting jobs")
             entries = {each.entry for each in list(queue.held.values())}
         until(lambda: not queue.held and not list(queue.consumers), "the broker has seen the kill")
     assert sum(each.candidates.bit_count() for each in entries) == 1
