@@ -486,7 +486,7 @@ def _property(entry: Entry) -> str:
     if _is_alias(entry):
         return f"Another name for `{entry.value.__name__}`."
     errors = entry.doc.items.get("Raises", {}).items()
-    raises = (f"Raises `{name}`: {text[0].lower()}{text[1:]}" for name, text in errors)
+    raises = (f"Raises `{name}` if {text[0].lower()}{text[1:]}" for name, text in errors)
     return " ".join([*entry.doc.paragraphs, *raises])
 
 

@@ -20,7 +20,7 @@ LONG_HELP = 10
 _CONNECTION = ("--identity", "--url", "--home", "--passphrase-file", "--pin-file", "--timeout")
 
 _USAGE = """\
-If a command takes arguments, its section begins with their order. Arguments in brackets are
+If a command takes arguments, its section begins with a usage line. Arguments in brackets are
 optional, and `...` means one or more. `--help` prints all of a command's options.
 """
 
@@ -37,7 +37,7 @@ The commands' options and [the broker's settings](settings.md) take these forms.
 | a time | `2027-01-01 08:00` (local time), the same with `Z`, `+02:00` or `Europe/Berlin`, \
 `tomorrow 08:00`, `in 2h`, `2h ago` |
 
-A bare number is seconds or bytes, unless the name of the option or setting has another unit. An
+A bare number is seconds or bytes, unless the option's or setting's name states another unit. An
 ambiguous value is refused with the reason: `5M`, `10G`, `1,5`, `08.30`, `03/04/2027`, or a local
 time in the hour in which the clocks change.
 """
@@ -117,7 +117,7 @@ def command_page(notice: str = "") -> str:
         "### Client options",
         "\n".join(each.row for each in client),
         "### Admin options",
-        "These are the client options, with another default identity:",
+        "These are the client options, with a different default identity:",
         "\n".join(each.row for each in admin if each not in client),
     ]
     explained: dict[Parameter, str] = {}

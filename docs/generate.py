@@ -52,7 +52,7 @@ def error_page() -> str:
     table = "\n".join(rows)
     return (
         f"# Errors\n\n{NOTICE}"
-        "The package raises these errors. A message says what happened, to what, and what to do.\n"
+        "The package raises these errors. Each message says what went wrong and what to do.\n"
         "Codes are stable. `--json` prints them, the protocol uses them for refusals, and dead\n"
         "letters have them as their reason.\n\n"
         f"| error | subclass of | code | meaning |\n| --- | --- | --- | --- |\n{table}\n"
@@ -83,15 +83,16 @@ def settings_page() -> str:
 
 _CONTROL = """\
 `ciphermq-proxy-ctl CONTROL_SOCKET WORD...` sends one command to the proxy and prints the answer.
-Any program that writes a line to the socket can do the same. Words in capitals may have any case,
-words in brackets are optional, `A|B` is one of the two, and `...` is one or more. Optional parts
-come last, in any order, each at most once. A successful command without a result prints nothing.
+Any program that writes a line to the socket can do the same. Keywords, shown in capitals, are
+case-insensitive, words in brackets are optional, `A|B` is one of the two, and `...` is one or more.
+Optional parts come last, in any order, each at most once. A successful command without a result
+prints nothing.
 
-Commands can be repeated, so a set-up script can run on a proxy that is set up. A command that adds
-what exists with the same values does nothing. With other values `BACKEND ADD` fails, and `BACKEND
-REPLACE` or `FARM ADD` replaces. No command removes what another one needs: `BACKEND DELETE` fails
-while a farm has the backend. A map may name a farm or backend that doesn't exist yet; the proxy
-closes such sessions with 320, so that clients try again.
+You can safely run a set-up script twice: adding an entry that already exists with the same values
+does nothing. If the values differ, `BACKEND ADD` fails, while `BACKEND REPLACE` and `FARM ADD`
+replace the entry. `BACKEND DELETE` fails while the backend belongs to a farm. A map may name a farm
+or backend that doesn't exist yet. Until it exists, the proxy closes that virtual host's sessions
+with reply code 320, so that clients try again.
 
 """
 
@@ -173,11 +174,11 @@ def _type(annotation: str) -> str:
 _FILE = """
 ## Configuration file
 
-The file is TOML. Its path is the control socket's path and `.toml`, unless `--config` names
-another. `CONFIG SAVE` writes the file, `CONFIG DIFF` compares it with the running configuration,
-and `CONFIG RELOAD` loads it. Each key is the setting of [a command](proxy-control.md); a missing
-key has its default. The proxy refuses the whole file when it has an unknown key or other users may
-write it.
+The file is TOML. Its path is the control socket's path plus `.toml`, unless you pass `--config`.
+`CONFIG SAVE` writes the file, `CONFIG DIFF` compares it with the running configuration, and
+`CONFIG RELOAD` loads it. Each key corresponds to [a command](proxy-control.md); a missing key
+has its default. The proxy refuses the whole file if it has an unknown key or is writable by other
+users.
 
 """
 
@@ -223,12 +224,12 @@ def _proxy_command() -> str:
 _PROXY_COMMAND = """
 ## Command line
 
-`ciphermq-proxy` serves until it is told to stop, and prints one line when it is ready. It also
-understands amqpprox's spelling of the flags that both have. Under the name `amqpprox` it has that
+`ciphermq-proxy` serves until it is told to stop, and prints one line when it is ready. Flags that
+amqpprox also has can be spelt as in amqpprox. When started as `amqpprox`, the proxy has that
 program's defaults (its control socket in the system's directory for temporary files,
-`--logDirectory logs`, `-v 0`), prints the same two lines, and exits with the same status. With
-`--take-over` the proxy uses the running proxy's configuration, and ignores flags that would set
-part of it, such as `--metrics` and `--listen-port`.
+`--logDirectory logs`, `-v 0`), prints the same start and stop lines, and exits with the same
+status. With `--take-over` the proxy uses the running proxy's configuration, and ignores flags that
+would set part of it, such as `--metrics` and `--listen-port`.
 
 """
 
@@ -279,8 +280,8 @@ All values are sums over all workers.
 `/metrics`, [health checks and a page for operators](../operations/monitoring.md).
 The metrics have no password;
 the proxy serves them on loopback unless you give another host. The `vhost` label is empty for
-clients that named no virtual host which is mapped. Totals begin at 0 when the proxy starts. After
-the death of a worker they keep its values of the last query.
+clients that have not named a mapped virtual host. Totals begin at 0 when the proxy starts. If a
+worker dies, the totals still include the values that it last reported.
 
 """
 
@@ -290,7 +291,7 @@ _STATISTICS = """
 
 `STAT LISTEN json|human [filter]` prints a line each second until its reader disconnects.
 `STAT SEND host port` sends the same values to statsd, one metric in each datagram. The first two
-values are current, the others count the last second.
+values below are current counts, and the others cover the last second.
 
 | member | |
 | --- | --- |
@@ -299,13 +300,13 @@ values are current, the others count the last second.
 _MEMBERS = {
     "pausedConnectionCount": "sessions that are held back now",
     "activeConnectionCount": "sessions now, of any state",
-    "authDeniedConnectionCount": "refused by the authentication service, or for want of a user",
+    "authDeniedConnectionCount": "refused by the authentication service, or no user is mapped",
     "limitedConnectionCount": "refused over a limit",
-    "removedConnectionGraceful": "closed cleanly: a Close of either side's, or of the proxy's own",
+    "removedConnectionGraceful": "closed cleanly by the client, the broker or the proxy",
     "removedConnectionBrokerSnapped": "ended by the loss of the broker",
     "removedConnectionClientSnapped": "ended by the loss of the client",
-    "packetsReceived": "reads from clients that brought something",
-    "packetsSent": "reads from brokers that brought something",
+    "packetsReceived": "reads from clients that returned data",
+    "packetsSent": "reads from brokers that returned data",
     "framesReceived": "AMQP frames from clients",
     "framesSent": "AMQP frames from brokers",
     "bytesReceived": "bytes from clients",
@@ -314,9 +315,9 @@ _MEMBERS = {
 
 _FILTERS = """
 
-A session counts once, when it ends: as graceful, snapped, denied or limited. A session that failed
-before it was open (invalid data, a timeout, no broker) counts in none of these; the Prometheus
-metrics count it as `failed`.
+A session counts once, when it ends: as graceful, snapped (connection lost), denied or limited. A
+session that failed before it was open (invalid data, a timeout, no broker) counts in none of these;
+the Prometheus metrics count it as `failed`.
 
 The filter is `all` (the default), `all-except-per-source`, `overall`, `process` (all processes
 together: CPU as per cent of one core, and `mem_rss_kb`), `bufferpool`, `vhost=NAME`, `backend=NAME`
@@ -327,9 +328,9 @@ In statsd the first four members are gauges and the others counters:
 `rmqEndpointType=vhost,rmqVhostName=NAME`, and backends
 `rmqEndpointType=backends,rmqEndpointHostname=…`. After `STAT ENABLE per-source`, client machines
 have `rmqEndpointType=sources,…`. `sendLatency` and `receiveLatency` (distributions) are the average
-milliseconds from reading bytes until the other side took them. Characters that would end a tag are
-replaced by `_`. If the statsd host is gone, datagrams are lost and counted, and the proxy is not
-affected.
+time in milliseconds between the proxy reading data and the destination accepting it. Characters
+that would end a tag are replaced by `_`. If the statsd host is gone, datagrams are lost and
+counted, and the proxy is not affected.
 """
 
 
@@ -347,11 +348,12 @@ The proxy accepts heartbeats at every step of the handshake. While a client wait
 proxy itself sends heartbeats to that client.
 
 The proxy chooses a broker after Open, which names the virtual host. It waits for the broker's Start
-and then sends StartOk, TuneOk and Open in one write. That saves two round trips, but needs the
-broker's limits: while those are unknown, TuneOk and Open wait for Tune. The proxy sends no login
-before Start, because the peer might not be a broker. It never forwards EXTERNAL, since
-the broker would see the proxy's certificate: [`AUTH EXTERNAL`](proxy-control.md#auth) gives another
-login, or the client gets 403.
+and then sends StartOk, TuneOk and Open in one write. That saves two round trips. If the proxy
+doesn't know the broker's limits yet, it waits for Tune before sending TuneOk and Open. The proxy
+sends no login before Start, because the peer might not be a broker. The proxy never forwards a
+certificate login (EXTERNAL), since the broker would see the proxy's certificate instead of the
+client's. Such a client gets 403 unless [`AUTH EXTERNAL`](proxy-control.md#auth) maps its
+certificate to a broker user.
 
 What happens when a broker fails before OpenOk:
 
@@ -359,7 +361,7 @@ What happens when a broker fails before OpenOk:
 | --- | --- |
 | can't be reached, is too slow, ends the connection, or sends Close 320, 541, or 530 because \
 the node is full | tries the next broker of the farm |
-| sends another Close (403, 530, …) | forwards it to the client, byte by byte |
+| sends another Close (403, 530, …) | forwards it to the client, unchanged |
 | ends the connection after StartOk, and the client has no `authentication_failure_close` | \
 ends the client's connection: that is how such a broker refuses a login |
 
@@ -372,16 +374,17 @@ ends the client's connection: that is how such a broker refuses a login |
 | 403 | the client uses EXTERNAL, and its certificate has no user; or the login was denied |
 | 501 | the client sends no valid frame, or one of more than 131,072 bytes |
 | 502 | the fields of a method are longer than the method, or a name is not UTF-8 |
-| 503 | the client sends a method that the proxy doesn't wait for |
+| 503 | the client sends a method that the proxy doesn't expect |
 | 504 | the client uses a channel before the connection is open |
 | 505 | the client sends content instead of a method |
 | 506 | a limit on connections is reached |
 | 530 | the virtual host is not mapped |
-| 541 | the broker sent something that is no frame, or the proxy failed |
+| 541 | the broker sent an invalid frame, or the proxy failed |
 
 The proxy sends Close only between two frames. If it loses the broker within a frame, it ends the
-client's connection without a Close, which the client would read as the rest of that frame. A client
-that doesn't begin with the header of AMQP 0.9.1 gets that header, and the connection ends.
+client's connection without a Close, because the client would read the Close as the rest of that
+frame. If a client doesn't begin with the AMQP 0.9.1 header, the proxy replies with that header and
+disconnects.
 """
 
 
@@ -401,8 +404,8 @@ def metrics_page() -> str:
 _BROKER_METRICS = f"""\
 The broker serves these metrics at `/metrics`, for [Prometheus](../operations/monitoring.md).
 Totals begin at 0 when the broker starts. Metrics with the label `queue` exist for the first
-{HTTP_METRIC_QUEUES:,} queues, and for none with `http.names = false`; the others cover all
-queues.
+{HTTP_METRIC_QUEUES:,} queues, and are omitted with `http.names = false`. Metrics without that label
+cover all queues.
 
 """
 

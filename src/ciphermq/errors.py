@@ -163,7 +163,7 @@ class UsageError(CipherMQError):
 
 
 class LocalProtocolError(UsageError):
-    """This side tried to send what the protocol forbids."""
+    """This program tried to send data that violates the protocol."""
 
 
 class NotInstalled(UsageError, ImportError):
@@ -360,7 +360,7 @@ class KeyMissing(ReceiverFault):
 
 
 class TokenAway(ReceiverFault):
-    """A hardware token is unavailable, or does not answer in time. It may be back later."""
+    """A hardware token is unavailable, or does not answer in time. A later attempt may succeed."""
 
 
 class AlgorithmNotApproved(ReceiverFault):
@@ -445,7 +445,7 @@ class PinnedKeyChanged(KeyRecordError):
 
 
 class RemoteProtocolError(CipherMQError):
-    """The peer sent what the protocol forbids."""
+    """The peer violated the protocol."""
 
     code = "protocol"
 

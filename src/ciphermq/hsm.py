@@ -46,7 +46,8 @@ def encrypt(
         module: The path of the token's PKCS#11 module. The default is the installed module that
             finds the token.
         pin: The token's PIN, which most tokens don't need for encrypting. The default is
-            `$CIPHERMQ_PIN`, which is sent only to a token that may be hiding the public key.
+            `$CIPHERMQ_PIN`, which is used only if the token may need a login to show the public
+            key.
         pkcs1: Use PKCS#1 v1.5, for an RSA key whose token lacks OAEP.
 
     Returns:

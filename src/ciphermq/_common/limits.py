@@ -242,7 +242,7 @@ batch has up to about 1 MiB, so these take about 64 MiB at most.
 """
 
 MAX_QUEUE_MESSAGES: Final = 100_000_000
-"""Messages in a queue that has no limit of its own. Most disks fill up first."""
+"""Messages in a queue that has no limit of its own. Most disks fill up before that point."""
 
 MAX_QUEUE_BYTES: Final = 1 << 44
 """The most bytes in a queue that has no limit of its own. This is 16 TiB, so that even the largest

@@ -73,7 +73,7 @@ class ReceivedAmqp(NamedTuple):
         body: The body as it was published.
         properties: The properties as they were published, with RabbitMQ's own headers. A sealed
             message also has the headers `x-ciphermq-id` and `x-ciphermq-sender`.
-        id: An id that only duplicates share, whoever the senders are. Empty if the message was not
+        id: An id for deduplication, unique across all senders. Empty if the message was not
             sealed.
         sender: The publisher's client id. Empty if the message was not sealed.
         exchange: The exchange that the publisher named inside the seal. For an unsealed message,
@@ -230,8 +230,8 @@ class AmqpOpener:
 
         Raises:
             BatchError: The message is at fault. Dead-letter it, and don't requeue it.
-            ReceiverFault: This machine can't judge the message now. Stop, and leave the queue as it
-                is.
+            ReceiverFault: This machine can't verify the message now. Stop, and leave the queue as
+                it is.
             CipherMQError: The source of key records is unavailable. Stop, and leave the queue as it
                 is.
         """

@@ -86,10 +86,10 @@ class _Current(NamedTuple):
 class AmqpSealer:
     """Encrypts messages for a fixed set of receivers, before they are published to RabbitMQ.
 
-    The messages are encrypted with a symmetric data key. The first message makes that key, for
-    which the receivers' key records may have to be fetched. A program with an event loop can call
-    `renew` in a thread beforehand. While messages are sealed, the key is replaced every ten minutes
-    in the background. Threads may share a sealer.
+    The messages are encrypted with a symmetric data key. The sealer creates that key for the first
+    message, and may block to fetch the receivers' public keys. To avoid blocking an event loop,
+    call `renew` in a thread beforehand. While the sealer is in use, the key is replaced every ten
+    minutes in the background. Threads may share a sealer.
 
     Args:
         rule: A name for this kind of message. An `AmqpOpener` must list the name in its `rules`.

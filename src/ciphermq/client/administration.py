@@ -41,8 +41,8 @@ class Administration:
         Raises:
             PreconditionFailed: The queue exists with other properties.
             BadRequest: The name is invalid, or a property is unknown or out of bounds.
-            AccessRefused: This client may not declare it, for example because it is a client's
-                inbox queue.
+            AccessRefused: This client may not declare the queue, for example because it is a
+                client's inbox queue.
             ResourceLimit: The broker has as many queues as it allows.
             WaitTimeout: There was no connection, or no answer, within `request_timeout`.
 
@@ -67,7 +67,7 @@ class Administration:
 
         Raises:
             NotFound: There is no such queue.
-            AccessRefused: This client may not configure it.
+            AccessRefused: This client may not configure the queue.
             BadRequest: A property is unknown or out of bounds, or the queue is a dead-letter queue.
             PreconditionFailed: On a cluster, a limit can't be raised above its declared value.
             Unavailable: The broker is too old for this request.
@@ -91,8 +91,8 @@ class Administration:
 
         Raises:
             NotFound: There is no such queue.
-            AccessRefused: This client may not configure it.
-            BadRequest: It is a dead-letter queue.
+            AccessRefused: This client may not configure the queue.
+            BadRequest: The queue is a dead-letter queue.
             PreconditionFailed: A server of the cluster is too old, or does not answer.
             Unavailable: The broker is too old for this request.
             ConnectionLost: The connection ended before the answer. The call may be repeated.
@@ -112,8 +112,8 @@ class Administration:
 
         Raises:
             NotFound: There is no such queue.
-            AccessRefused: This client may not configure it.
-            BadRequest: It is a dead-letter queue.
+            AccessRefused: This client may not configure the queue.
+            BadRequest: The queue is a dead-letter queue.
             Unavailable: The broker is too old for this request.
             ConnectionLost: The connection ended before the answer. The call may be repeated.
             WaitTimeout: There was no connection, or no answer, within `request_timeout`.
@@ -134,9 +134,9 @@ class Administration:
             A dict with `name`, `owner`, `inbox`, every property of `declare_queue`,
             `messages_ready`, `messages_unacked`, `messages_delayed`, `batches`, `bytes`,
             `consumers`, `paused`, and `bindings`: dicts of `exchange` and `routing_key`.
-            `oldest_ms` is the time since which the first ready message has waited, or 0.
+            `oldest_ms` is when the first ready message began to wait, or 0.
             `oldest_message_ms` is the same, but also considers unacked and retried messages. Older
-            brokers leave it out.
+            brokers omit that last field.
 
         Raises:
             NotFound: There is no such queue, or this client may not see it.
@@ -160,7 +160,7 @@ class Administration:
                 dots, and `#` any number of words.
 
         Raises:
-            UsageError: `kind` is none of these.
+            UsageError: `kind` is not one of the three kinds.
             PreconditionFailed: The exchange exists with another kind.
             BadRequest: The name is invalid.
             ResourceLimit: The broker has as many exchanges as it allows.
@@ -193,7 +193,7 @@ class Administration:
         Raises:
             NotFound: There is no such queue.
             AccessRefused: This client may not delete it.
-            PreconditionFailed: `if_empty` or `if_unused` doesn't hold.
+            PreconditionFailed: The condition `if_empty` or `if_unused` is not met.
             ConnectionLost: The connection ended before the answer. The request may have been
                 carried out.
             WaitTimeout: There was no connection, or no answer, within `request_timeout`.
@@ -220,7 +220,7 @@ class Administration:
         Raises:
             NotFound: There is no such exchange.
             AccessRefused: This client may not delete it. Nobody may delete the default exchange.
-            PreconditionFailed: `if_unused` doesn't hold.
+            PreconditionFailed: `if_unused` is set, and the exchange has bindings.
             ConnectionLost: The connection ended before the answer. The request may have been
                 carried out.
             WaitTimeout: There was no connection, or no answer, within `request_timeout`.
@@ -246,8 +246,9 @@ class Administration:
 
         Raises:
             NotFound: The exchange or the queue doesn't exist.
-            AccessRefused: This client is not an administrator, and neither owns nor has an access
-                rule for the exchange or the queue. Nobody may bind the default exchange.
+            AccessRefused: This client lacks permission for the exchange or the queue. It must be
+                the owner or an administrator, or have an access rule. Nobody may bind the default
+                exchange.
             ResourceLimit: The broker has as many bindings as it allows.
             WaitTimeout: There was no connection, or no answer, within `request_timeout`.
 
@@ -270,8 +271,8 @@ class Administration:
             routing_key: The binding's key or pattern.
 
         Raises:
-            NotFound: There is no such binding, or a request that was repeated on a new connection
-                had removed it already.
+            NotFound: There is no such binding. This can also happen if the request succeeded, but
+                was repeated after a reconnection.
             AccessRefused: This client has no right to the queue. No right to the exchange is
                 needed.
             BadRequest: `exchange` is the default exchange.
@@ -300,7 +301,7 @@ class Administration:
 
         Raises:
             NotFound: There is no such queue.
-            AccessRefused: This client may not purge it.
+            AccessRefused: This client may not purge the queue.
             ConnectionLost: The connection ended before the answer. The request may have been
                 carried out.
             WaitTimeout: There was no connection, or no answer, within `request_timeout`.
@@ -336,7 +337,7 @@ class Administration:
 
         Raises:
             NotFound: There is no such queue.
-            AccessRefused: This client may not peek into it.
+            AccessRefused: This client may not peek into the queue.
             BadRequest: `batches` is out of bounds.
             WaitTimeout: There was no connection, or no answer, within `request_timeout`.
 
@@ -368,7 +369,7 @@ class Administration:
                 message can go back because its original queue is gone.
             QueueFull: No message can go back because its queue is full.
             AccessRefused: This client may not redrive the queue.
-            BadRequest: It is not a dead-letter queue, or `messages` is below 1.
+            BadRequest: `queue` is not a dead-letter queue, or `messages` is below 1.
             ConnectionLost: The connection ended before the answer. The request may have been
                 carried out.
             WaitTimeout: There was no connection, or no answer, within `request_timeout`.
@@ -396,7 +397,7 @@ class Administration:
     ) -> list[dict[str, Any]]:
         """Verify and decrypt dead letters, even expired ones, without removing them.
 
-        No receipt is sent for them.
+        Opening a dead letter sends no receipt.
 
         Each dict has `broker_id` (the id by which the broker knows the message), `dead` (as in
         `Message`), and `error`: the exception that says why this identity can't open the message,
@@ -414,7 +415,7 @@ class Administration:
         Raises:
             UsageError: `broker_id` is not a UUID, or `messages` is out of bounds.
             NotFound: There is no such queue, or no dead letter with `broker_id`.
-            AccessRefused: This client may not consume the queue, or not peek into it.
+            AccessRefused: This client lacks the `consume` or `peek` permission for the queue.
             Unavailable: The broker is too old for this request.
             ConnectionLost: The connection ended before the answer. The call may be repeated.
             WaitTimeout: There was no connection, or no answer, within `request_timeout`.
@@ -471,7 +472,7 @@ class Administration:
         await dead_letters.ask_about(self._context, frames.DeadDrop, queue, broker_id)
 
     async def rows(self, what: str, prefix: str = "") -> AsyncIterator[dict[str, Any]]:
-        """List the broker's objects of one kind, as far as this client may see them.
+        """List the broker's objects of one kind that this client is allowed to see.
 
         Args:
             what: `"queues"`, `"exchanges"`, `"bindings"`, `"consumers"` or `"connections"`.
@@ -482,7 +483,7 @@ class Administration:
             A dict for each object, sorted by name.
 
         Raises:
-            BadRequest: `what` is none of these.
+            BadRequest: `what` is not one of the listed kinds.
             WaitTimeout: There was no connection, or no answer, within `request_timeout`.
 
         Cancellation:

@@ -89,20 +89,20 @@ def connect(
             command in `$CIPHERMQ_PASSPHRASE_COMMAND` prints.
         wait: How long to retry while the broker is unreachable; `math.inf` retries forever. By
             default the first failure is raised. Errors that waiting can't fix, such as an unknown
-            host or a refused certificate, are raised at once. So is the timeout of a TLS handshake,
-            which mostly means a wrong port.
+            host or a refused certificate, are raised at once. A TLS handshake timeout is also
+            raised at once, because it usually means a wrong port.
         connect_timeout: The timeout for each step of one attempt: TCP, TLS and HELLO.
         request_timeout: The timeout for the answer to a request, including the wait for a
             connection.
         send_timeout: The timeout for a message's confirmation, including the wait for a connection.
-        close_timeout: How long closing waits for what is in flight.
+        close_timeout: How long `close` waits for outstanding confirmations.
         send_window: How many batches of a sender may be unconfirmed.
         options: Low-level timeouts and buffer sizes of the connection. They replace
             `connect_timeout`.
 
     Returns:
-        An object that gives a `Client`: by `async with`, which also closes the client, or by
-        `await`.
+        An object to await, or to enter with `async with`, to get the `Client`. `async with` also
+        closes the client.
 
     Raises:
         UsageError: An argument is invalid, or there is no URL.

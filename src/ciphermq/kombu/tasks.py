@@ -67,10 +67,10 @@ class TransactionalTask(Task):
 
     A worker runs the task inside a transaction, which the task must neither commit nor roll back.
     If the task returns, the transaction is committed together with the task's callbacks and the
-    next step of its chain. If the task raises `Ignore`, the transaction is committed without them.
-    A duplicate is ignored. A task that fails is rolled back and becomes a dead letter, unless the
-    database was unavailable or reported a conflict: then it is requeued. An eager task runs in a
-    savepoint of its caller's transaction.
+    next step of its chain. If the task raises `Ignore`, the transaction is committed, but the
+    callbacks and the next step are not sent. A duplicate of a task is ignored. A task that fails is
+    rolled back and becomes a dead letter. If the cause was a database outage or conflict, the task
+    is requeued instead. An eager task runs in a savepoint of its caller's transaction.
 
     Sending such a task through `map`, `starmap` or `chunks` raises `UsageError`. Use a `group`
     instead.
@@ -147,7 +147,7 @@ class TransactionalTask(Task):
             UsageError: The connection is in autocommit mode and has no open transaction, an
                 attribute of the class is not set, or an option would break the guarantee.
             BatchTooLarge: The task's message has more than 1 MiB.
-            StoreError: The database is down, or a table or a right is missing.
+            StoreError: The database is down, or a table or a privilege is missing.
         """
         call = partial(super().apply_async, args, kwargs, task_id)
         running = self.app.current_worker_task

@@ -229,10 +229,10 @@ class SealingSettings(_Setting, frozen=True, kw_only=True):
     Relative paths start at the proxy's working directory.
 
     `strict` refuses sessions in virtual hosts without rules, and consumers of queues without a
-    rule. `only` names the virtual hosts in which every publish needs a rule, even while they have
-    no rules. `clients` names, by virtual host, the certificates that may connect from other
-    machines. `open_headers` names the headers that are also sent unencrypted, for exchanges that
-    route by them.
+    rule. `only` names the virtual hosts that refuse any publish without a matching rule, even if
+    they have no rules at all. `clients` names, by virtual host, the certificates that may connect
+    from other machines. `open_headers` names the headers that are also sent unencrypted, for
+    exchanges that route by them.
     """
 
     identity: str = ""

@@ -26,7 +26,7 @@ SERVICE_TIMEOUT: Final = 60.0  # limit
 """How long a call of a service's handler may take, by default."""
 
 SERVICE_MAX_SIZE: Final = limits.MIB  # limit
-"""The largest payload that a service's handler accepts by default. An Outbox sends none larger."""
+"""The largest payload that a service's handler accepts by default. It is also an Outbox's limit."""
 
 SERVICE_MAX_CONCURRENCY: Final = 1000  # limit
 """The highest `concurrency` of a service's handler. Each call takes a connection or a thread."""

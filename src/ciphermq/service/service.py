@@ -79,7 +79,8 @@ class Service:
         name: The service's client id, which is also the name of its inbox queue.
         database: A SQLite file; PostgreSQL, as a URL or a pool of psycopg or asyncpg; or an ORM on
             either: SQLAlchemy's engine, `sessionmaker` or `scoped_session`, Flask-SQLAlchemy's
-            `db`, or `django.db.connection`. Replicas share it, and other services don't.
+            `db`, or `django.db.connection`. All replicas of a service share one database. Each
+            other service needs its own.
         identity: The `Identity` of `name`, or its directory. By default it is found by `name`, as
             in `connect`.
         url: The broker's address. The default is `$CIPHERMQ_URL`, else the identity's URL.
@@ -151,8 +152,8 @@ class Service:
         message is retried, and is rejected after the queue's `max_tries`.
 
         Args:
-            senders: The senders to accept: clients, groups whose members count, and patterns such
-                as `"web-*"`. `"*"` accepts every client of the CA.
+            senders: The senders to accept: clients, groups (for all their members), and patterns
+                such as `"web-*"`. `"*"` accepts every client of the CA.
             topic: Handle the messages that are sent to this service with this `topic`. They wait in
                 the queue `NAME/topic:TOPIC`. Can't be combined with `queue`, `group` or `exchange`.
             queue: A named queue, which is declared unless it exists.
@@ -160,26 +161,28 @@ class Service:
             exchange: An exchange to bind the queue to, and to accept messages from.
             routing_key: The binding's key, or its pattern for a topic exchange.
             transaction: Pass False for a function that calls another system, such as a mail server.
-                It then takes `(payload)` or `(payload, message)`, and runs without a transaction,
-                like a view. Its message is recorded as done when it returns. This gives up exactly
-                once: the function runs again if it fails, or if its worker dies or loses the
-                database before that record. Can't be combined with `batch`.
-            concurrency: How many messages are handled at a time. By default, the handler has one
-                call of its own, and shares three more with the service's other such handlers.
-                Handlers with `transaction=False` share a separate three. In a transaction, a SQLite
-                file allows only 1, and an ORM on SQLite uses only 1.
-            batch: How many waiting messages may share one transaction, and so its locks. If one
-                call fails, each call is repeated in its own transaction, which also repeats its
-                effects outside the database.
+                It then takes `(payload)` or `(payload, message)`, and runs without a transaction.
+                Its message is recorded as done when it returns. You lose the exactly-once
+                guarantee: the function runs again if it fails, or if its worker dies or loses the
+                database before the message is recorded. Can't be combined with `batch`.
+            concurrency: How many messages are handled at a time. By default, each handler has one
+                slot for a call, and can borrow from three slots that are shared within the service.
+                Handlers with `transaction=False` share another three. On SQLite, a handler with a
+                transaction takes one message at a time: a higher value is refused or, with an ORM,
+                ignored.
+            batch: How many waiting messages may be handled in one transaction. Locks are held until
+                that transaction ends. If one call fails, each call is repeated in its own
+                transaction, which also repeats its effects outside the database.
             key: A function that returns the key of a payload. Messages with the same key are
                 handled in order, and only one replica consumes at a time.
             timeout: How long a call may take. A call that takes longer is rolled back, and counts
-                as failed. With `transaction=False`, a plain function can't be stopped: no other
-                call for its message starts meanwhile, and the message is done if it returns.
+                as failed. With `transaction=False`, a non-async function can't be stopped. Its
+                message is not retried while the function runs, and counts as done if the function
+                returns.
             backoff: A function that takes the number of a message's failures, from 1, and returns
                 how long to wait before the next attempt. The result is capped at a day. If the
-                function raises, or returns no duration of 0 or more, the default applies: a pause
-                that doubles from 1 to 60 seconds.
+                function raises, or returns an invalid or negative duration, the default applies: a
+                pause that doubles from 1 to 60 seconds.
             max_size: The largest payload to accept, in bytes.
 
         Returns:
@@ -242,7 +245,8 @@ class Service:
         """Call the decorated function with each new SQLite connection that the application gets.
 
         Use it for `PRAGMA foreign_keys = ON`, a `row_factory` or SQL functions. A service on
-        PostgreSQL or an ORM refuses to start with it: pools and ORMs have hooks of their own.
+        PostgreSQL or an ORM refuses to start with this hook. Use the pool's or the ORM's own hooks
+        instead.
 
         Args:
             function: Takes a `sqlite3.Connection` without an open transaction.
@@ -264,9 +268,10 @@ class Service:
     def schema_sql(since: int = 0) -> str:
         """Return the statements for a service's own tables in PostgreSQL, for a migration.
 
-        The statements also create the table of claims unless it exists. Only handlers with
-        `transaction=False` use that table, and `since=1` adds it to a database that lacks it. A
-        service also needs the tables of `PostgresInbox` and `PostgresOutbox`.
+        The statements also create the table of claims (workers' leases on messages) unless it
+        exists. Only handlers with `transaction=False` use that table, and `since=1` adds it to a
+        database that lacks it. A service also needs the tables of `PostgresInbox` and
+        `PostgresOutbox`.
 
         Args:
             since: The current version of the service's tables, or 0 if they don't exist.
@@ -321,13 +326,13 @@ class Service:
     ) -> str:
         """Store a message, encrypted, in the transaction of `db`. This needs no broker.
 
-        After the commit, any process that runs this service sends it.
+        After the commit, any process that runs this service can send the message.
 
         Args:
             db: A handler's `db`, or any other blocking connection to the service's database.
             payload: Bytes or text, which are sent as they are. Anything else is sent as JSON.
             to: The client or group that can open the message, or up to 32 of them. Without
-                `topic`, `queue` and `exchange`, the message goes to the inbox queue of each.
+                `topic`, `queue` and `exchange`, the message goes to each receiver's inbox queue.
             topic: Send to each client's handler for this topic. An empty `to` then sends nothing.
                 Can't be combined with groups, `queue`, `exchange` or `receipts=False`.
             queue: The queue to send to instead.
@@ -341,7 +346,8 @@ class Service:
             receipts: Whether to resend the message until its receiver returns a receipt. Pass False
                 for a receiver without an Inbox, which would handle every copy.
             key: Messages with the same key, receiver and queue take effect in order: each leaves
-                the Outbox when the one before has its receipt. It needs receipts, and no `ttl`.
+                the Outbox when the one before has its receipt. A key needs receipts, and can't be
+                combined with `ttl`.
             on_reject: What happens to later messages with the same `key` if the receiver rejects
                 this message. `"continue"` sends them. `"hold"` keeps them back until this message
                 is redriven and handled, or is cancelled.
@@ -392,7 +398,7 @@ class Service:
             db: A handler's `db`, or any other asynchronous connection to the service's PostgreSQL.
             payload: Bytes or text, which are sent as they are. Anything else is sent as JSON.
             to: The client or group that can open the message, or up to 32 of them. Without
-                `topic`, `queue` and `exchange`, the message goes to the inbox queue of each.
+                `topic`, `queue` and `exchange`, the message goes to each receiver's inbox queue.
             topic: Send to each client's handler for this topic. An empty `to` then sends nothing.
                 Can't be combined with groups, `queue`, `exchange` or `receipts=False`.
             queue: The queue to send to instead.
@@ -406,7 +412,8 @@ class Service:
             receipts: Whether to resend the message until its receiver returns a receipt. Pass False
                 for a receiver without an Inbox, which would handle every copy.
             key: Messages with the same key, receiver and queue take effect in order: each leaves
-                the Outbox when the one before has its receipt. It needs receipts, and no `ttl`.
+                the Outbox when the one before has its receipt. A key needs receipts, and can't be
+                combined with `ttl`.
             on_reject: What happens to later messages with the same `key` if the receiver rejects
                 this message. `"continue"` sends them. `"hold"` keeps them back until this message
                 is redriven and handled, or is cancelled.
@@ -437,13 +444,13 @@ class Service:
         """Return the delivery state of a message that was sent with receipts. This call blocks.
 
         Args:
-            message_id: What `send` has returned.
+            message_id: The id that `send` returned.
 
         Returns:
             Its state, with the receipts that have come.
 
         Raises:
-            UsageError: This is no message id.
+            UsageError: `message_id` is not a message id.
             StoreError: The database can't be read.
         """
         if inline := self._stand_in():
@@ -475,7 +482,7 @@ class Service:
             UsageError: A handler doesn't suit the database, the database is another service's, or
                 this service is running already.
             Unfinished: A handler is hung. End the process.
-            CipherMQError: A part has failed, and waiting doesn't help.
+            CipherMQError: The service has failed with an error that waiting can't fix.
 
         Cancellation:
             Ends the service as `stop` does.
@@ -547,9 +554,9 @@ class Service:
 
         A service is ready while it is connected to its broker, can use its database, and has a
         valid certificate and a correct clock. It must also consume from each handler's queue, or be
-        that queue's standby, and have the queue's bindings and group key. It stays ready while the
-        broker confirms nothing, because `send` still stores messages. The metric
-        `ciphermq_outbox_stalled_seconds` shows that.
+        that queue's standby, and have the queue's bindings and group key. The service stays ready
+        if the broker stops confirming messages, because `send` can still store them. The metric
+        `ciphermq_outbox_stalled_seconds` shows such a stall.
 
         Returns:
             None if the service is ready, otherwise the reason.

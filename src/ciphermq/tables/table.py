@@ -124,7 +124,7 @@ def open_table(path: Path | str) -> tuple[HashTable, bytes]:
         The table, and the `note` that was given to its last `checkpoint`.
 
     Raises:
-        TableRefused: The file is not as its last checkpoint left it. Create the table again.
+        TableRefused: The file has changed since its last checkpoint. Create the table again.
         TableInUse: The table has a writer.
         OSError: The file can't be opened.
     """
@@ -210,7 +210,7 @@ class HashTable(_Table):
 
     `create_table` and `open_table` return such a table. `len` gives the number of records, and
     leaving a `with` block closes the table. A method raises `TableRefused` when it finds a damaged
-    record, and after an exception has interrupted a change. The table has to be created again then.
+    record, and after an exception has interrupted a change. In either case, create the table again.
     """
 
     def get(self, key: bytes) -> bytes | None:

@@ -88,7 +88,7 @@ class TemporaryBroker:
         """Return the environment variables that point an application or a command at this broker.
 
         Args:
-            name: The identity to use, which is created as by `identity`.
+            name: The identity to use, which is created if it doesn't exist.
 
         Returns:
             `CIPHERMQ_URL`, `CIPHERMQ_IDENTITY`, and `CIPHERMQ_HOME`, under which every identity of
@@ -107,7 +107,7 @@ class TemporaryBroker:
         """Connect an async client to this broker.
 
         Args:
-            name: The identity to use, which is created as by `identity`.
+            name: The identity to use, which is created if it doesn't exist.
             **options: Further arguments of `ciphermq.connect`.
 
         Returns:
@@ -124,7 +124,7 @@ class TemporaryBroker:
         """Connect a blocking client to this broker.
 
         Args:
-            name: The identity to use, which is created as by `identity`.
+            name: The identity to use, which is created if it doesn't exist.
             **options: Further arguments of `ciphermq.sync.connect`.
 
         Returns:
@@ -145,7 +145,7 @@ class TemporaryBroker:
         """Run a service in a thread until the end of the broker's block, and wait until it's ready.
 
         Args:
-            service: The service. Its identity is created as by `identity`.
+            service: The service. Its identity is created if it doesn't exist.
             database: The test's database, which replaces the service's own while it runs. If this
                 is an asynchronous SQLAlchemy engine, its connection pooling is turned off
                 meanwhile, so that the test can use the engine in any event loop.
@@ -169,8 +169,8 @@ class TemporaryBroker:
     ) -> None:
         """Wait until the services started by `run` have handled and sent all due messages.
 
-        By then, the services have received each other's receipts, and commit hooks have ended. A
-        message whose transaction is still open counts as not sent.
+        When this method returns, the services have received each other's receipts, and commit hooks
+        have ended. A message whose transaction is still open counts as not sent.
 
         Args:
             *others: Services that were started in some other way, such as by FastAPI's
@@ -181,9 +181,10 @@ class TemporaryBroker:
                 service started by `run`, that exception is raised here.
 
         Raises:
-            AssertionError: A message has become a dead letter, and not because its handler or its
-                decoding raised an exception. Each dead letter is reported once.
-            WaitTimeout: Something is left to do after `timeout`. The error says what.
+            AssertionError: A message has become a dead letter for a reason other than an exception
+                in its handler or in decoding. Each dead letter is reported once.
+            WaitTimeout: The services are not idle after `timeout`. The error names the pending
+                work.
             UsageError: A service's message waits behind another deployment's message with the same
                 `key`.
             CipherMQError: A service has failed.

@@ -53,8 +53,8 @@ def server_context(
         certificate: The server's certificate chain, leaf first.
         key: Its private key.
         authority: The certificate of the CA whose clients may connect.
-        revocations: The CA's CRL. Without it no client is refused as revoked, and once it has
-            expired all are refused. A newer CRL in the same file is loaded automatically.
+        revocations: The CA's CRL. Without a CRL, revoked clients can connect. With an expired CRL,
+            no client can. A newer CRL in the same file is loaded automatically.
         passphrase: The passphrase of an encrypted `key`. If the key has a file `key.pass` beside
             it, as an identity's key does, give the passphrase that protects that file.
         anonymous: Also admit clients without a certificate.

@@ -40,7 +40,7 @@ def check(
 ) -> None:
     """Check whether a client may do something, and show the rule that allows or would allow it.
 
-    The broker answers by its current rules. The exit status is 0 if the action is allowed, and
+    The broker checks its current rules. The exit status is 0 if the action is allowed, and
     otherwise 3. A client may ask about itself, and an administrator about any client.
     """
     from ciphermq.errors import UsageError

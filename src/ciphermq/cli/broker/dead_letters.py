@@ -43,8 +43,8 @@ dead = typer.Typer(
 )
 
 _ID_HELP = (
-    "One message's id, from `dead list` or the worker's log. An id that an Outbox has printed "
-    "needs the receiver's --identity, and names all copies of the message."
+    "One message's id, from `dead list` or the worker's log. An id from an Outbox also works if "
+    "--identity names the receiver, and selects all copies of the message."
 )
 IdArgument = Annotated[str | None, typer.Argument(metavar="ID", help=_ID_HELP, show_default=False)]
 

@@ -158,7 +158,7 @@ def repair(
 
     The command copies everything undamaged into a new journal, and keeps the old files beside it.
     If the catalog is damaged or its key is lost, the catalog is moved aside. Nothing is deleted.
-    The broker must be stopped. Run it as the broker's user.
+    Stop the broker first, and run the command as the broker's user.
     """
     import msgspec
 
@@ -214,8 +214,8 @@ def start_empty(
     Such a broker normally refuses to start, because its volume may merely be unmounted. The command
     deletes nothing, and refuses a directory that has data. Run it as the broker's user.
 
-    Clients then register their keys and declare their queues again by themselves. Until they have,
-    no other client can take these names, and senders wait. Queues that were paused deliver again.
+    Clients then register their keys and declare their queues again by themselves. Meanwhile, their
+    names stay reserved for them, and senders wait. Queues that were paused deliver again.
     """
     from ciphermq.server.storage import acceptance
 

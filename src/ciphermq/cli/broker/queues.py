@@ -225,10 +225,10 @@ def show(
 def pause(
     access: ConnectionOptions, queue: QueueOrInboxArgument, as_json: JsonOption = False
 ) -> None:
-    """Stop a queue's deliveries until `queues resume`, also across restarts.
+    """Stop a queue's deliveries until `queues resume`, even across restarts.
 
-    Senders go on, receivers finish what they already have, and messages still expire. In a cluster,
-    all servers must be upgraded.
+    Senders can still send, receivers finish what they already have, and messages still expire. In a
+    cluster, all servers must be upgraded.
     """
     administer(access, lambda client: client.pause_queue(queue))
     report(f"queue {queue!r} is paused", {"queue": queue, "paused": True}, as_json=as_json)

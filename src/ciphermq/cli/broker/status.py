@@ -31,7 +31,7 @@ def status(
     """Show the broker's counters: server, engine, journal, catalog and log.
 
     The command also warns on standard error of certificates and CRLs that expire soon, and says how
-    to renew them. It checks those of the broker and of the local deployment directory.
+    to renew them. The check covers the broker and the local deployment directory.
     """
     from ciphermq.protocol.cmq2 import frames
 

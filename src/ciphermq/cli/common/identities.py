@@ -50,7 +50,7 @@ ReplaceOption = Annotated[
     bool,
     typer.Option(
         "--replace",
-        help="Certify the name although the CA knows another key for it, which was lost.",
+        help="Replace a lost key: certify a new key for a name that the CA already knows.",
     ),
 ]
 SuiteOption = Annotated[

@@ -73,7 +73,7 @@ def demo(
         bool,
         typer.Option(
             "--softhsm",
-            help="Keep the receiver's key on a token of SoftHSM, which is made for it.",
+            help="Keep the receiver's key on a new SoftHSM token.",
         ),
     ] = False,
     cluster: Annotated[
@@ -98,14 +98,14 @@ def demo(
         typer.Option(
             "--lose-broker",
             help="Send from an Outbox to three workers with one Inbox, kill every process, and "
-            "delete the broker's data twice. It takes 100 messages or more.",
+            "delete the broker's data twice. Needs at least 100 messages.",
         ),
     ] = False,
     postgres: Annotated[
         bool,
         typer.Option(
             "--postgres",
-            help="With --lose-broker: Outbox and Inbox in a PostgreSQL that it starts, not SQLite.",
+            help="With --lose-broker: use a temporary PostgreSQL server instead of SQLite.",
         ),
     ] = False,
     as_json: JsonOption = False,

@@ -49,7 +49,7 @@ def sign(
     fingerprint: Annotated[
         str | None,
         typer.Option(
-            help="The fingerprint of its key, which its owner told you in another way.",
+            help="The fingerprint of its key, which its owner gave you separately.",
             show_default=False,
         ),
     ] = None,
@@ -217,7 +217,7 @@ def usage(
     """Choose which extended key usage marks new certificates as allowed to sign messages.
 
     Programs in Go can read certificates with the `new` usage. Older releases of CipherMQ accept
-    only the `old` one, so a CA that such a release made keeps issuing it. Choose `new` once all
+    only the `old` one, so a CA created by an older release keeps using `old`. Choose `new` once all
     clients are upgraded.
     """
     from msgspec import structs

@@ -86,7 +86,7 @@ def create(
     name: _Group,
     members: Annotated[
         list[str] | None,
-        typer.Argument(metavar="CLIENT", help="Members. You are one.", show_default=False),
+        typer.Argument(metavar="CLIENT", help="Members besides yourself.", show_default=False),
     ] = None,
     days: Annotated[
         int,

@@ -186,7 +186,7 @@ def trust(
         str | None,
         typer.Option(
             "--fingerprint",
-            help="The certificate key's fingerprint, which NAME told you in another way.",
+            help="The certificate key's fingerprint, which NAME gave you separately.",
             show_default=False,
         ),
     ] = None,
@@ -259,8 +259,9 @@ def renew(
         bool,
         typer.Option(
             "--new-key",
-            help="Make a new sealing key, or with a schedule a new seed, which other copies of the "
-            "identity lack. The old one still opens messages that were sealed to it.",
+            help="Make a new sealing key (with a rotation schedule, a new seed). Other copies of "
+            "the identity won't have it. The old key still opens messages that were sealed to "
+            "it.",
         ),
     ] = False,
     as_json: JsonOption = False,
@@ -309,8 +310,8 @@ def export(
 ) -> None:
     """Export your signed public key to a folder, for programs that encrypt through RabbitMQ.
 
-    Sealing proxies and `ciphermq.amqp` read receivers' keys from such a folder. It also gets the
-    public keys of your groups, and your CRLs. None of it is secret.
+    Sealing proxies and `ciphermq.amqp` read receivers' keys from such a folder. The command also
+    exports your groups' public keys and your CRLs. None of these files is secret.
     """
     export_records = RECORD_EXPORTS.get("amqp", needed_by="ciphermq keys export", extension="amqp")
     written = export_records(load_identity(access), folder)

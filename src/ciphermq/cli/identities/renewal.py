@@ -55,7 +55,7 @@ def enrol(
         ),
     ] = None,
     everybody: Annotated[
-        bool, typer.Option("--all", help="All clients with a valid certificate, but `admin`.")
+        bool, typer.Option("--all", help="All clients with a valid certificate, except `admin`.")
     ] = False,
     server: Annotated[
         bool, typer.Option("--server", help="The broker, by the hosts in server/server.crt.")
@@ -93,7 +93,8 @@ def enrol(
     """Choose whose certificates renew themselves. Without arguments, show who is enrolled.
 
     An enrolled client or server requests a new certificate well before its old one expires, and `ca
-    renew` issues it. A thief of its key can request renewals too, until you revoke the certificate.
+    renew` issues it. Anyone who steals its key can request renewals too, until you revoke the
+    certificate.
     """
     from msgspec import structs
 

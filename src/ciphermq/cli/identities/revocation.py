@@ -70,7 +70,7 @@ def revoke(
         list[str],
         typer.Argument(
             metavar="NAME_OR_SERIAL...",
-            help="Clients, of which all certificates are revoked; serial numbers; or certificate "
+            help="Client names (revokes all their certificates); serial numbers; or certificate "
             "files.",
             show_default=False,
         ),
@@ -95,9 +95,9 @@ def revoke(
 ) -> None:
     """Revoke certificates for good, and install the new revocation list (CRL) on this machine.
 
-    A running broker with the new CRL closes their connections within seconds, and clients refuse
-    what they signed. If one of the arguments matches no certificate, nothing is done. The command
-    can be repeated.
+    A running broker with the new CRL disconnects the revoked clients within seconds, and receivers
+    refuse those clients' messages. If one of the arguments matches no certificate, nothing is done.
+    The command can be repeated.
     """
     from ciphermq.crypto.pki import revoke as revoking
     from ciphermq.deployment import Deployment

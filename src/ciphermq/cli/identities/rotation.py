@@ -28,7 +28,7 @@ def schedule(
     every: Annotated[int | None, _days("--every", "How long a key is used.  [default: 7]")] = None,
     offline: Annotated[
         int | None,
-        _days("--offline", "How long others can still send to it while offline.  [default: 14]"),
+        _days("--offline", "How long others can still send to an offline identity.  [default: 14]"),
     ] = None,
     retention: Annotated[
         int | None,
@@ -45,7 +45,7 @@ def schedule(
         bool, typer.Option("--all", help="Every identity of the deployment but the administrator.")
     ] = False,
     off: Annotated[
-        bool, typer.Option("--off", help="End the schedule. The keys that are left stay.")
+        bool, typer.Option("--off", help="End the schedule. Existing keys are kept.")
     ] = False,
     as_json: JsonOption = False,
 ) -> None:

@@ -180,7 +180,7 @@ def import_(
         Path,
         typer.Argument(
             help="What `identity export`, `identity renew` or `ca sign` wrote; or a certificate of "
-            "another CA, with those above it (PEM)."
+            "another CA, with its chain (PEM)."
         ),
     ],
     authority: Annotated[
@@ -210,7 +210,7 @@ def import_(
             "--dedicated-issuer",
             envvar="CIPHERMQ_DEDICATED_ISSUER",
             help="With PEM: the CA, such as cert-manager's, issues for this queue only. Accept all "
-            "its clients' certificates, also without a CRL and with changing keys.",
+            "its client certificates, even without a CRL or after a key change.",
         ),
     ] = False,
     to: _ToOption = None,

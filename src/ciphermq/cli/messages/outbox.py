@@ -144,10 +144,11 @@ def status(
     The command also lists each destination that has messages, with the id of its oldest message,
     and each receiver that was left out of messages because it is revoked. Messages with the same
     key are sent in order, so one message can hold up the later ones. For the keys that have waited
-    longest, the command names that message, and prints the commands that unblock the key.
+    longest, the command names the blocking message, and prints the commands that unblock the key.
 
     On a service's database, the command also counts the jobs that run there or are paused, and
-    lists the first ten of each. It can't see the first attempt of a handler in a transaction.
+    lists the first ten of each. A job's first attempt is not shown if its handler runs in a
+    transaction.
     """
     import msgspec
 
@@ -356,16 +357,16 @@ def retry(
 ) -> None:
     """Send failed or rejected messages again, or run a paused job now.
 
-    The messages keep their ids. A paused job runs only if the service has sent it to itself, and
-    you give its id.
+    The messages keep their ids. To run a paused job, give its id. This works only for jobs that a
+    service sent to itself.
 
     Without --to, a message is sent again to every receiver for which it has failed or was rejected.
     Some messages are stored only once for all their receivers: those for a named queue or an
     exchange, and those without receipts. --to skips such a message if it has other receivers too.
 
-    If a service gets a message again that it has rejected before, it doesn't call the handler, and
-    the message becomes a dead letter again. To have it handled, run `ciphermq dead redrive`
-    afterwards.
+    If you resend a message that a service has already rejected, the service doesn't call the
+    handler, and the message becomes a dead letter again. To have it handled, run
+    `ciphermq dead redrive` afterwards.
     """
     from ciphermq.cli.messages.outbox_jobs import WHY_NOT_RETRIED, explanations
 
@@ -514,8 +515,8 @@ def cancel(
     broker at once. The command says how many of the messages were already sent. For each rejected
     message, it prints the `ciphermq dead drop` command that you must run next.
 
-    The exception is a job that a service has sent to itself. If the job is paused or delayed, it
-    never runs again. A call that is running is not interrupted, but is not retried.
+    A job that a service sent to itself can be cancelled even after it has reached the broker. A
+    paused or delayed job never runs again. A running job is not interrupted, but won't be retried.
     """
     from ciphermq.cli.messages.outbox_jobs import WHY_NOT_STOPPED, explanations
     from ciphermq.client.outbox.base import store_of

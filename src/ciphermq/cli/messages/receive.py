@@ -87,8 +87,8 @@ def receive(
             "--exec",
             metavar="COMMAND",
             help="Run this command for each message, with the payload on standard input and "
-            "CIPHERMQ_* in the environment. Exit status 0 acknowledges the message, any "
-            "other requeues it. It can run more than once for a message.",
+            "CIPHERMQ_* in the environment. Exit status 0 acknowledges the message, any other "
+            "requeues it. The command can run more than once for a message.",
         ),
     ] = None,
     reply: Annotated[
@@ -134,7 +134,7 @@ def receive(
         typer.Option(
             "--route",
             metavar="ROUTE",
-            help="Accept only what its sender sent to this QUEUE, exchange:NAME or "
+            help="Accept only messages addressed to this QUEUE, exchange:NAME or "
             "exchange:NAME:KEY; repeat for more. Other messages become dead letters.",
         ),
     ] = None,
@@ -157,9 +157,9 @@ def receive(
     dead letters, with the reason. If the broker can't be reached, the command says why on standard
     error, and waits for ever or as long as --idle-timeout says.
 
-    If the identity's certificate is revoked or expired at the start, the command fails. If that
-    happens while it runs, it prints the error and keeps trying, so it resumes once the identity's
-    directory has a new certificate.
+    If the identity's certificate is revoked or expired at the start, the command fails. If the
+    certificate becomes invalid later, the command prints the error and keeps trying. It resumes
+    once the identity's directory has a new certificate.
     """
     from ciphermq.cli.common.connecting import load_identity
     from ciphermq.cli.common.loop import run

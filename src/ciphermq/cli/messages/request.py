@@ -62,7 +62,7 @@ def request(
         str | None, typer.Option(help="What the content is, such as text/plain.")
     ] = None,
     raw: Annotated[
-        bool, typer.Option("--raw", help="The bytes of the reply; nothing is added.")
+        bool, typer.Option("--raw", help="Print the reply's bytes, and nothing else.")
     ] = False,
     durable: Annotated[
         bool,
@@ -75,9 +75,9 @@ def request(
 ) -> None:
     """Send all of a file as one message to a client, and print its reply.
 
-    Only that client can open the request, and only a reply that it has signed counts. If no reply
-    comes in time, the client may have carried out the request, or may still do so. Set that time
-    with --wait, not with --timeout.
+    Only that client can open the request, and only a reply with its signature is accepted. If no
+    reply comes in time, the client may have carried out the request, or may still do so. Set the
+    time limit with --wait, not with --timeout.
     """
     if raw and as_json:
         raise UsageError("--raw and --json contradict each other: choose one")

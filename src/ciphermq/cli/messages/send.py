@@ -108,8 +108,8 @@ def send(
         bool,
         typer.Option(
             "--complete-lines",
-            help="Leave a last line without a line feed for the next run with this --outbox. Use "
-            "it for a file that another program is still writing.",
+            help="If the last line has no line feed, leave it for the next run with this --outbox. "
+            "Use it for a file that another program is still writing.",
         ),
     ] = False,
     confirm_timeout: Annotated[
@@ -125,10 +125,10 @@ def send(
 ) -> None:
     """Encrypt, sign and send each line, and wait until the broker has stored it on disk.
 
-    Lines keep their line ends, so `receive --raw` gives the same file. If the broker can't be
+    Line endings are kept, so `receive --raw` reproduces the file. If the broker can't be
     reached, the command waits for as long as --confirm-timeout. To send to a client of CipherMQ
-    1.x, first trust its key with `keys trust --one-x`. It then gets each line as a 1.x message,
-    without the line end.
+    1.x, first trust its key with `keys trust --one-x`. That client then gets each line as a 1.x
+    message, without the line end.
     """
     from ciphermq.cli.common.connecting import load_identity
     from ciphermq.cli.common.loop import run

@@ -120,11 +120,12 @@ def install(
 
     A broker needs `--config`, the path of its config.toml. A proxy keeps its configuration in
     /var/lib/ciphermq-proxy unless `--config` names another file. `renewal`, on the CA's machine,
-    is a timer that runs `ciphermq ca renew` every hour; `--url` and `--mounts` are for that.
+    is a timer that runs `ciphermq ca renew` every hour; `--url` and `--mounts` apply to that timer.
 
     Name your own service as for `ciphermq run`. It runs in the current directory, with the identity
-    in CIPHERMQ_IDENTITY, or else the identity that has the module's name. That identity is given to
-    the unit's user. Put the service's environment variables into /etc/default/UNIT.
+    in CIPHERMQ_IDENTITY, or else the identity that has the module's name. The unit's user becomes
+    the owner of that identity's files. Put the service's environment variables into
+    /etc/default/UNIT.
 
     Without `--now`, the command starts nothing, creates no user and changes no file's owner.
     With `--now`, it restarts a unit that was installed before.

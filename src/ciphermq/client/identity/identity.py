@@ -86,8 +86,8 @@ class Identity:
     Args:
         path: The identity's directory. If it is read-only, or $CIPHERMQ_STATE_HOME is set, files
             that change are kept in a separate state directory.
-        secret: The password of its key files, which `load` gets by using the passphrase or the
-            token, or None if the files are not encrypted.
+        secret: The password of the key files, or None if they are not encrypted. `load` obtains
+            this password with the passphrase or the token.
         token: The hardware token with the keys that are not in files.
 
     Attributes:
@@ -164,7 +164,8 @@ class Identity:
             path: The identity's directory.
             passphrase: Its passphrase, if its keys are encrypted.
             pin: The PIN of its hardware token. The default comes from the source that
-                `identity.toml` names. The token is used now only if it must open the key files.
+                `identity.toml` names. This call uses the token only if it is needed to decrypt the
+                key files.
 
         Returns:
             The identity.
@@ -405,7 +406,8 @@ class Identity:
         """Make a TLS client context that presents this identity and verifies the server.
 
         Args:
-            protocols: The ALPN names to offer. Without any, it connects as CipherMQ 1.x clients do.
+            protocols: The ALPN names to offer. With no names, the client connects as CipherMQ 1.x
+                clients do.
             tls_1_2: Allow TLS 1.2 besides TLS 1.3.
 
         Returns:
@@ -444,7 +446,8 @@ class Identity:
     def key_record(self, now_ms: int) -> bytes:
         """Return the key record (this client's signed public key) to register with the broker.
 
-        That is the last record while it is still valid and current, and otherwise a new one.
+        The previous record is reused while it is valid and up to date. Otherwise a new record is
+        signed.
 
         Args:
             now_ms: The current time, in milliseconds since 1970.
@@ -493,8 +496,8 @@ class Identity:
 
         Args:
             now_ms: The current time, in milliseconds since 1970.
-            after: A version that the new one must exceed. It always exceeds this identity's earlier
-                versions.
+            after: The new record's version will be higher than this number, and than all of this
+                identity's earlier versions.
 
         Returns:
             The signed key record.
@@ -590,8 +593,9 @@ class Identity:
             False if that CRL was already stored and in use, otherwise True.
 
         Raises:
-            RevocationListStale: No trusted CA has signed it, or it is older than one seen before.
-            OSError: It can't be stored. The CRL is used anyway.
+            RevocationListStale: The CRL is not signed by a trusted CA, or is older than a CRL seen
+                before.
+            OSError: The CRL can't be stored, but is used anyway.
             StoreError: The trust file can't be used. The CRL is used anyway.
         """
         verifier = self.verifier

@@ -80,8 +80,8 @@ class Rejected(msgspec.Struct, frozen=True):
     Attributes:
         message_id: The message's id.
         sender: The client id of its signer.
-        queue: The queue that it came from. If that was a retry queue, the queue that it was sent
-            to.
+        queue: The queue that the message came from, or its original queue if it came from a retry
+            queue.
         reason: A short code for the cause.
         detail: An explanation.
         at_ms: When it was rejected, in milliseconds since 1970.

@@ -55,8 +55,8 @@ class PostgresInbox(RemoteInbox):
     """Remembers in PostgreSQL which messages are done, so that each has its effect exactly once.
 
     Give it to `Client.receiver`, and write each effect inside `transaction`. Any number of threads,
-    processes and machines may share its tables. It connects when it is first used, so it may be
-    made before a fork. Leaving its `with` block closes it.
+    processes and machines may share its tables. The Inbox connects on first use, so you can create
+    it before a fork. Leaving its `with` block closes it.
 
     Args:
         database: The database for the Inbox's own connection: a URL, libpq's `key=value` text, a
@@ -64,18 +64,19 @@ class PostgresInbox(RemoteInbox):
             connections that `transaction` gets.
         timeout: How long to wait for one of the Inbox's own statements, and for a database that is
             down.
-        remember: How long done messages are remembered, at least a day. Older batches may become
-            dead letters, whether or not they were done. With None, messages are remembered forever.
+        remember: How long done messages are remembered, at least a day. A batch older than this may
+            become a dead letter, because the Inbox can't tell whether it is a duplicate. With None,
+            messages are remembered forever.
         clock: Returns the time in seconds since 1970.
-        prepare: Let a psycopg connection prepare the statement of `transaction`, which saves
-            PostgreSQL the planning. The statement then stays in the session, which a pooler must
-            support. Other libraries follow their own settings.
+        prepare: Let a psycopg connection prepare the statement of `transaction`, so that PostgreSQL
+            need not plan it each time. If you use a connection pooler, it must support prepared
+            statements. Other libraries follow their own settings.
 
     Attributes:
-        duplicates: The number of duplicate messages that it has filtered out in this process.
+        duplicates: The number of duplicates that the Inbox has filtered out in this process.
 
     Raises:
-        UsageError: `database` is none of these, or `remember` is less than a day.
+        UsageError: `database` has an unsupported type, or `remember` is less than a day.
     """
 
     def __init__(
@@ -99,7 +100,7 @@ class PostgresInbox(RemoteInbox):
         self._writing = threading.local()
 
     def create_tables(self) -> None:
-        """Create or upgrade the tables, unless that was done. Several processes may call it.
+        """Create or upgrade the tables if necessary. Several processes may do so at once.
 
         Raises:
             InboxError: The database is down, or the role may not create tables.
@@ -138,8 +139,8 @@ class PostgresInbox(RemoteInbox):
 
         Enter it with `with`, or with `async with` for an asynchronous connection. The block must
         neither commit nor roll back. If it raises, its writes are rolled back. Inside the block, a
-        batch has only the messages that are not done yet. A worker that has the same message waits
-        until this transaction has ended.
+        batch has only the messages that are not done yet. Another worker that gets the same message
+        waits until this transaction has ended.
 
         Args:
             connection: A connection of psycopg, asyncpg or Django, or a session or connection of
@@ -152,12 +153,12 @@ class PostgresInbox(RemoteInbox):
         Raises:
             AlreadyDone: All of `work` was done before. The block doesn't run, and the messages are
                 acked.
-            PartlyDone: A `Message` was done before and other `work` was not, or two deliveries of a
-                `Message` are among `work`. The block doesn't run, since it would repeat that
+            PartlyDone: `work` mixes unfinished messages with a `Message` that is already done, or
+                contains the same `Message` twice. The block doesn't run, since it would repeat that
                 message's effect. The messages that were done before are acked.
-            InboxError: The database is down, or a table or a right is missing. If the connection
-                was lost during the commit, the message's next delivery shows whether the commit
-                succeeded.
+            InboxError: The database is down, or a table or a privilege is missing. If the
+                connection was lost during the commit, the message's next delivery shows whether the
+                commit succeeded.
             UsageError: A message came through another Inbox, a transaction is open already, the
                 block has committed or rolled back, or it has caught the error of a statement.
         """
@@ -285,9 +286,9 @@ class PostgresInbox(RemoteInbox):
     def prune(self) -> int:
         """Delete the records of messages that have been done for longer than `remember`.
 
-        Receivers also do this by themselves, in small steps. The time counts from the first prune
-        after a message was done. If a statement or a database snapshot from before this call is
-        still open, the newly expired messages are left for the next call.
+        Receivers also prune automatically, in small steps. The `remember` period starts at the
+        first prune after a message was done. If a statement or a database snapshot from before this
+        call is still open, the newly expired messages are left for the next call.
 
         Returns:
             The number of forgotten messages.

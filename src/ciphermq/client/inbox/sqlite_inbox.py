@@ -73,14 +73,15 @@ class Inbox(InboxBase):
         where: A file for the Inbox alone, created if needed, or the application's own connection.
             A connection keeps its settings, except that the Inbox's own commits are always synced.
         store_payloads: Store opened messages until they are done, and ack them to the broker at
-            once. They are readable in the database.
+            once. The stored messages are not encrypted.
         timeout: How long to wait for another process that is writing to the file.
-        remember: How long done messages are remembered, at least a day. Older batches may become
-            dead letters, whether or not they were done. With None, messages are remembered forever.
+        remember: How long done messages are remembered, at least a day. A batch older than this may
+            become a dead letter, because the Inbox can't tell whether it is a duplicate. With None,
+            messages are remembered forever.
         clock: Returns the time in seconds since 1970.
 
     Attributes:
-        duplicates: The number of duplicate messages that it has filtered out since it was opened.
+        duplicates: The number of duplicates that the Inbox has filtered out since it was opened.
 
     Raises:
         InboxError: The database can't be used, or both this Inbox and another process's have
@@ -174,10 +175,11 @@ class Inbox(InboxBase):
         Raises:
             AlreadyDone: All of `work` was done before, for example by a receiver that shares this
                 Inbox. The block doesn't run, and the messages are acked.
-            PartlyDone: A `Message` was done before and other `work` was not, or two deliveries of a
-                `Message` are among `work`. The block doesn't run, since it would repeat that
+            PartlyDone: `work` mixes unfinished messages with a `Message` that is already done, or
+                contains the same `Message` twice. The block doesn't run, since it would repeat that
                 message's effect. The messages that were done before are acked.
-            BatchTooOld: The Inbox may have forgotten a message, so the block doesn't run.
+            BatchTooOld: A message is too old to be checked for duplicates, so the block doesn't
+                run.
             InboxError: The Inbox can't be written.
             UsageError: A message came through another Inbox, a transaction is open already, or the
                 block has committed or rolled back.
@@ -223,7 +225,7 @@ class Inbox(InboxBase):
             True if the effect was committed, False if the work was done before.
 
         Raises:
-            BatchTooOld: The Inbox may have forgotten the work, so `effect` is not called.
+            BatchTooOld: `work` is too old to be checked for duplicates, so `effect` is not called.
             InboxError: The Inbox can't be written.
             UsageError: The work came through another Inbox, a transaction is open already, or
                 `effect` has committed or rolled back.
@@ -254,8 +256,8 @@ class Inbox(InboxBase):
     def prune(self) -> int:
         """Delete the records of batches that have been done for longer than `remember`.
 
-        The Inbox also does this by itself. The time counts from the first prune after a batch was
-        done.
+        The Inbox also prunes automatically. The `remember` period starts at the first prune after a
+        batch was done.
 
         Returns:
             The number of forgotten batches.

@@ -138,20 +138,21 @@ class OutboxBase:
         failed payloads, so nothing can be retried. A message with a `key` keeps its place in that
         key's order.
 
-        In a service's database, this method also ends the pause of a job that the service has sent
-        to itself, so that the job runs now. If its handler has a `key`, the job doesn't count in
-        the result, and runs early only if its worker restarts.
+        In a service's database, you can also pass the id of a job that the service sent to itself.
+        If the job is waiting for its next attempt, it runs now. A job whose handler has a `key` is
+        an exception: it runs early only if its worker restarts, and is not counted in the result.
 
         Args:
-            *message_ids: What `add` has returned, or `FailedMessages.message_ids`.
+            *message_ids: An id that `add` returned, or `FailedMessages.message_ids`.
 
         Returns:
             How many of the messages are waiting to be sent again. The others have not failed, or
             are not `retryable`.
 
         Raises:
-            UsageError: One of them is not a message id.
-            StoreError: The Outbox can't be written. Some messages may wait again already.
+            UsageError: An argument is not a message id.
+            StoreError: The Outbox can't be written. Some messages may already be queued for
+                resending.
         """
         rows, now = list(outcomes.by_row(message_ids).items()), self._store.now_ms()
         write = self._store.bulk_writer()
@@ -164,9 +165,9 @@ class OutboxBase:
         """Resend the messages that a receiver has lost in a restore of its database.
 
         The messages keep their ids, so the receiver's Inbox drops any that it already knows. They
-        are sent oldest first, after the messages that are waiting. Resending needs their payloads,
-        which only a relay with `Receipts(keep_payloads=True)` keeps, for the time `Receipts.keep`.
-        Messages with a `key` return to their places in that key's order.
+        are sent oldest first, after the messages that are waiting. Resending needs the payloads, so
+        the relay must have run with `Receipts(keep_payloads=True)`. `Receipts.keep` sets how long
+        they are kept. Messages with a `key` return to their places in that key's order.
 
         Messages that still lack the receiver's receipt are resent too, because a receipt from
         before the restore may still be on its way. So call this method after the restore.
@@ -216,7 +217,7 @@ class OutboxBase:
         """Look up what has become of a message.
 
         Args:
-            message_id: What `add` has returned.
+            message_id: An id that `add` returned.
 
         Returns:
             Its state, with the receipts that have come.
@@ -230,11 +231,11 @@ class OutboxBase:
     def wait(self, message_id: str, limit: Seconds | None = None) -> MessageState:
         """Block until a message needs no further receipt. A relay must be running, in any process.
 
-        In an event loop, use `wait_async`. This call would block the loop, and with it any relay
-        that runs there.
+        In an event loop, use `wait_async`. `wait` would block the loop, including any relay that
+        runs in it.
 
         Args:
-            message_id: What `add` has returned. Commit its transaction first.
+            message_id: An id that `add` returned. Commit its transaction first.
             limit: How long to wait, or None to wait forever.
 
         Returns:
@@ -254,7 +255,7 @@ class OutboxBase:
         """Wait until a message needs no further receipt. A relay must be running, in any process.
 
         Args:
-            message_id: What `add` has returned. Commit its transaction first.
+            message_id: An id that `add` returned. Commit its transaction first.
             limit: How long to wait, or None to wait forever.
 
         Returns:
@@ -284,17 +285,18 @@ class OutboxBase:
         warning, and the message's `FailedMessages.detail` says so. A cancelled message no longer
         blocks later messages with its `key`.
 
-        The exception is a job that a service has sent to itself. If the job is paused or delayed,
-        it never runs again. A call that is running is not interrupted, but is not retried.
+        A job that a service sent to itself can be cancelled even after it has reached the broker. A
+        paused or delayed job never runs again. A running job is not interrupted, but won't be
+        retried.
 
         Args:
-            *message_ids: What `add` has returned.
+            *message_ids: An id that `add` returned.
 
         Returns:
             How many of them were still in the Outbox.
 
         Raises:
-            UsageError: One of them is not a message id.
+            UsageError: An argument is not a message id.
             StoreError: The Outbox can't be written.
         """
         asked = outcomes.by_row(message_ids)

@@ -48,7 +48,7 @@ class JobStatus(msgspec.Struct, frozen=True):
 
     Attributes:
         message_id: The id that the sender's `send` has returned.
-        queue: The queue from which the service has the message.
+        queue: The queue that the message came from.
         sender: The id of the client that has sent the message.
         attempts: The attempts so far, including one that is running.
         due_ms: When the next attempt is due, in milliseconds since 1970, or None if the job is
@@ -68,7 +68,8 @@ class JobSummary(msgspec.Struct, frozen=True):
     """How many of a service's jobs run and how many are paused.
 
     Attributes:
-        running: Jobs whose call is running, apart from first attempts in a transaction.
+        running: Jobs whose handler is running. A first attempt is not counted if its handler runs
+            in a transaction.
         paused: Jobs whose next attempt is not due yet.
         first: The first ten running jobs, and then the ten paused jobs that are due first.
     """

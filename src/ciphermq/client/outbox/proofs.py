@@ -22,7 +22,7 @@ _log = get_logger("client")
 class DeliveryProof(msgspec.Struct, frozen=True):
     """What a verified receipt says of one message.
 
-    It names the message by sender and id, and says nothing of its content.
+    A receipt identifies the message by sender and id, and proves nothing about its content.
 
     Attributes:
         message_id: The message's id.
@@ -58,7 +58,8 @@ def verify_receipt(
     """Verify offline that a receipt is genuine and names a message.
 
     The signer's certificate must have been valid at the receipt's time, and must not be on the CRL.
-    Certificate and CRL may have expired since, so keep the CRL with the receipt.
+    Verification still works after the certificate and the CRL have expired, so archive the CRL with
+    the receipt.
 
     Args:
         receipt: One of `MessageState.receipts`.

@@ -75,8 +75,9 @@ class Receipts:
         max_attempts: How many times a message is sent at most, or None to never stop trying. After
             the last attempt the message is in `Outbox.failed`, until `Outbox.retry` sends it again.
             The default is 30, except that a `Service` with `keep_payloads` never stops.
-        max_messages: How many messages for one destination may lack a receipt. Then `add` raises
-            `OutboxFull`. A `key` without pending messages is refused only at twice that.
+        max_messages: How many messages for one destination may lack a receipt. At this limit, `add`
+            raises `OutboxFull`. The limit is doubled for a message whose ordering `key` has no
+            pending messages.
         keep: How long receipts are kept for `Outbox.state`.
         keep_payloads: Keep each message's encrypted payload as long as its receipt, so that
             `Outbox.resend` can send it again to a receiver that was restored from a backup. Whoever

@@ -26,16 +26,17 @@ class OutboxStatus(msgspec.Struct, frozen=True):
         owed: Messages that the relay has put into a batch, and that have no receipt yet.
         failed: Messages in `Outbox.failed`.
         failed_by_code: The failed messages for each `FailedMessages.code`.
-        oldest_age: Seconds since the first waiting, held or owed message was added or, if it was
-            delayed or its receiver has paused it, became due. It is 0 if there is none.
+        oldest_age: The age in seconds of the oldest `waiting`, `held` or `owed` message, or 0 if
+            there is none. For a message that was delayed, or paused by its receiver, the age counts
+            from when it became due.
         left_out: For each receiver that was left out because its certificate was revoked, how many
             messages it has missed. They count as failed.
         held: Messages with a `key` that no relay has released for sending yet, usually because an
             earlier message with that key is pending. They don't count as waiting.
         oldest_held_age: Seconds since the first held message was added. It is 0 if there is none.
         rejected: Rejected messages whose payloads are kept, so that they can be sent again.
-        stalled_for: Seconds for which the broker has confirmed none of a destination's messages. It
-            is 0 until that has lasted for 30 seconds.
+        stalled_for: Seconds for which the broker has confirmed none of a destination's messages. A
+            stall shorter than 30 seconds is reported as 0.
         jobs: The running and paused jobs of the service that uses this database, whoever has sent
             them, or None if no service uses it.
     """

@@ -84,7 +84,7 @@ class MessageGap(msgspec.Struct, frozen=True):
         sender: The client id of their sender.
         stream: Their stream, as in `Message.stream`.
         numbers: The ranges of their numbers, as in `Message.number`.
-        count: How many they are.
+        count: The number of missing messages.
     """
 
     queue: str

@@ -28,8 +28,8 @@ class Message:
     """A received message, opened and verified.
 
     Settle it with `ack`, `nack`, `release` or `reject`, or let the receiver's loop or `run` do
-    that. Only the first of these calls counts, and none waits for the broker. A message whose
-    effect an Inbox has committed is acked, whichever is called.
+    that. Only the first of these calls counts, and none waits for the broker. Once an Inbox has
+    committed the message's effect, all four methods ack it.
 
     Attributes:
         index: The message's position in its batch.
@@ -181,9 +181,9 @@ class Message:
         Await the result, except in `ciphermq.sync`. Settle the request like any other message.
 
         In a handler of a `Service`, `payload` is any value that `Service.send` takes. The reply is
-        held until the commit, or until the handler's own `reject` is stored, and is dropped after a
-        failure. There, this method returns the id that the reply will have, and an error in sending
-        the reply is only logged.
+        sent after the handler's transaction commits, or after its `reject` is stored. If the
+        handler fails, the reply is dropped. In such a handler, this method returns the id that the
+        reply will have, and an error in sending the reply is only logged.
 
         Args:
             payload: Bytes, another buffer, or text, which is sent as UTF-8.
@@ -238,8 +238,8 @@ class Message:
     def ack(self) -> None:
         """Acknowledge the message, so that the broker removes it.
 
-        An ack after the connection has ended is no error, but the message is redelivered. An Inbox
-        filters that duplicate out.
+        An ack after the connection has ended raises no error, but the message is redelivered. An
+        Inbox filters that duplicate out.
 
         Raises:
             InboxError: The ack can't be committed to the receiver's Inbox.
@@ -322,7 +322,7 @@ def memory_of(message: Message) -> tuple[int, int]:
 class Batch(Sequence[Message]):
     """A sequence of the `Message` objects that were sealed together and delivered to this receiver.
 
-    Messages of the same sealed batch that other receivers hold, or that are done, are left out.
+    The sequence omits messages that are already done, or that were delivered to another receiver.
 
     Attributes:
         bits: Internal: the bitmap of its messages.

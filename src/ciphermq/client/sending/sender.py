@@ -117,8 +117,8 @@ class Sender:
     `Client.sender` makes a sender. Concurrent messages share batches. Leaving its block closes it.
 
     After `WaitTimeout`, `ConnectionLost` or a cancellation, a message may have been stored. Sending
-    it again makes a new message, which the receiver can't tell from an intended second one. Where
-    that matters, use an `Outbox`.
+    it again creates a message with a new id, so the receiver can't detect the duplicate. To avoid
+    such duplicates, use an `Outbox`.
 
     Attributes:
         route: Internal: the receivers, the exchange and the routing key.
@@ -204,8 +204,8 @@ class Sender:
             CertificateError: This client's own certificate is not valid.
             WaitTimeout: There was no confirmation within the sender's timeout. The message may have
                 been stored.
-            ConnectionLost: The client was closed before the confirmation, or the broker refused the
-                message after an attempt that had no answer. The message may have been stored.
+            ConnectionLost: The client was closed before the confirmation, or one attempt got no
+                answer and the broker refused the retry. The message may have been stored.
 
         Cancellation:
             Withdraws a message that is not sealed yet. A sealed message may still be stored.
@@ -433,11 +433,11 @@ class Sender:
             CertificateError: This client's own certificate is not valid.
             WaitTimeout: There was no confirmation within the sender's timeout. The message may have
                 been stored.
-            ConnectionLost: The client was closed before the confirmation, or the broker refused the
-                message after an attempt that had no answer. The message may have been stored.
+            ConnectionLost: The client was closed before the confirmation, or one attempt got no
+                answer and the broker refused the retry. The message may have been stored.
 
         Cancellation:
-            Stops the upload. Receivers get nothing, unless the broker had all of it already.
+            Stops the upload. Receivers get nothing, unless the broker already had the whole file.
         """
         arguments.callback("progress", progress)
         if not hasattr(file, "read"):
@@ -504,8 +504,9 @@ class Sender:
             Refused: The broker did not store a batch.
             WaitTimeout: A batch was not confirmed within the sender's timeout. It may have been
                 stored.
-            ConnectionLost: The client was closed before a confirmation, or the broker refused a
-                batch after an attempt that had no answer. That batch may have been stored.
+            ConnectionLost: The client was closed before a confirmation, or one attempt to send a
+                batch got no answer and the broker refused the retry. That batch may have been
+                stored.
 
         Cancellation:
             Takes no more messages. Batches in flight may still be stored.

@@ -40,13 +40,13 @@ class Client(BlockingAdministration):
     but a forked child must connect again. Leaving its `with` block closes it. Ctrl-C cancels the
     call that is waiting.
 
-    A client is also closed when the program has dropped it and all its senders, receivers and
-    messages. Requests of a closed client raise `UsageError`.
+    A client is also closed when the program no longer refers to it or to any of its senders,
+    receivers and messages. Requests of a closed client raise `UsageError`.
 
     While the broker can't serve a request, it answers `Unavailable`. A request that is safe to
     repeat is then retried until its timeout, and other requests raise the error at once. A client
-    that asks about a queue or exchange that it may not see gets `AccessRefused`, not `NotFound`,
-    even if there is none of that name.
+    without permission to see a queue or exchange gets `AccessRefused`, not `NotFound`, whether or
+    not that name exists.
     """
 
     def __init__(self, loop: Loop, client: connection.Client) -> None:
@@ -94,7 +94,7 @@ class Client(BlockingAdministration):
         Raises:
             UsageError: A receiver's name is invalid, there are none or too many, or `queue` is
                 given together with `exchange` or `routing_key`.
-            BatchTooLarge: The names don't fit a batch's header.
+            BatchTooLarge: The receivers' names and the route don't fit a batch's header.
         """
         sender = self._loop.run(called(self._client.sender, to, **options))
         return Sender(self._loop, sender)
@@ -145,14 +145,14 @@ class Client(BlockingAdministration):
             limit: How many messages to deliver in all, or None for no limit.
             timeout: How long to wait for a message before `WaitTimeout` is raised, or None to wait
                 forever.
-            name: The consumer's name. A receiver replaces this client's earlier one of the same
-                name.
+            name: The consumer's name. If this client already has a receiver with that name, the new
+                receiver replaces it.
             exclusive: Whether to be the queue's only consumer. While the queue has another
                 consumer, this receiver waits as a standby, and later takes over without changing
                 the order of the messages. On a cluster or an older broker, receiving raises
                 `PreconditionFailed`.
-            max_payload: The largest payload to keep in memory, in bytes. A larger one is in
-                `Message.file`.
+            max_payload: The largest payload to keep in memory, in bytes. A larger payload is
+                written to `Message.file`.
             directory: The directory for the files of larger payloads, which are not encrypted. The
                 default is `payloads` in the identity's directory.
             senders: The senders to accept: client ids, groups (for all their members), and patterns
@@ -167,9 +167,9 @@ class Client(BlockingAdministration):
                 receivers that share its Inbox. True reports every gap, and False reports none. None
                 reports a gap unless the broker says that other receivers took messages, or that the
                 queue lets messages expire.
-            on_gap: A function that is called with each `MessageGap`, which is also logged. It runs
-                inside a call that asks the receiver for a message or closes it, and that call
-                raises the function's exceptions.
+            on_gap: A function that is called with each `MessageGap`, which is also logged. The
+                function runs when you ask the receiver for a message or close the receiver. If the
+                function raises an exception, so does your call.
             gap_timeout: How long to wait for a missing message before its gap is reported, if the
                 queue never becomes empty.
 
@@ -232,7 +232,7 @@ class Client(BlockingAdministration):
 
         Args:
             queue: The queue. The default is this client's inbox queue.
-            messages: How many messages to ask for. Batches come whole, so there may be more.
+            messages: How many messages to ask for. You may get more, because batches are not split.
             senders: The senders to accept: client ids, groups (for all their members), and patterns
                 of client ids such as `"web-*"`. None accepts every client that the CA has
                 certified.
@@ -246,7 +246,7 @@ class Client(BlockingAdministration):
 
         Raises:
             NotFound: There is no such queue.
-            AccessRefused: This client may not consume from it.
+            AccessRefused: This client may not consume from the queue.
             ReceiverFault: This machine can't open the messages now. They are requeued.
             UsageError: `senders`, `routes` or `max_size` is invalid.
             ConnectionLost: The connection ended before the answer.
@@ -282,8 +282,8 @@ class Client(BlockingAdministration):
                 receiver. If True, the relay logs the error and retries forever. If False, the error
                 ends the relay, and `Relay.drained` raises it. Either way the message stays in the
                 Outbox.
-            standby: Whether to wait while another relay of an Outbox in SQLite is active, instead
-                of raising `StoreError`. In PostgreSQL, a relay always waits.
+            standby: What to do if a SQLite Outbox already has an active relay: True waits, and
+                False raises `StoreError`. In PostgreSQL, a relay always waits.
             progress: Called with the number of messages confirmed so far.
 
         Returns:
@@ -317,7 +317,7 @@ class Client(BlockingAdministration):
             Refused: The broker refuses a message.
             WaitTimeout: `limit` has passed.
             StoreError: The Outbox can't be used, or is in SQLite and has a relay already.
-            NoReceipt: A message has got no receipt, and has used up its attempts.
+            NoReceipt: A message has used up its attempts without getting a receipt.
             RowForged: A row of an encrypted Outbox doesn't verify.
             IdentityError: Another identity has added messages. They stay in the Outbox.
 
@@ -406,7 +406,7 @@ class Client(BlockingAdministration):
         Raises:
             IdentityError: Another copy of this identity has registered a newer key, which this copy
                 lacks.
-            ConnectionLost: The connection ended, and no answer came on another one within
+            ConnectionLost: The connection ended, and reconnecting brought no answer within
                 `request_timeout`. The request may have been carried out.
             WaitTimeout: There was no connection, or no answer, within `request_timeout`.
 
@@ -425,7 +425,7 @@ class Client(BlockingAdministration):
             The signed key record of the new key.
 
         Raises:
-            ConnectionLost: The connection ended, and no answer came on another one within
+            ConnectionLost: The connection ended, and reconnecting brought no answer within
                 `request_timeout`. The request may have been carried out.
             WaitTimeout: There was no connection, or no answer, within `request_timeout`.
 
@@ -464,9 +464,9 @@ class Client(BlockingAdministration):
         The binding outlasts the receiver and the client: messages wait in the queue until
         `unsubscribe`. The inbox queue also gets messages that are sent to this client directly, and
         `Message.exchange` tells the two kinds apart. If this client has several subscriptions on
-        one queue, each receiver gets the messages that match its own binding, and all other
-        messages go to any of those receivers. Until the receiver is closed, the client restores the
-        binding if anybody else removes it.
+        one queue, each receiver gets the messages that match its own binding. A message that
+        matches no binding can go to any of the receivers. Until the receiver is closed, the client
+        restores the binding if anybody else removes it.
 
         Args:
             exchange: The exchange.
@@ -505,8 +505,8 @@ class Client(BlockingAdministration):
             queue: The queue, if it is not this client's inbox queue.
 
         Raises:
-            NotFound: There is no such binding, or a request that was repeated on a new connection
-                had removed it already.
+            NotFound: There is no such binding. This can also happen if the request succeeded, but
+                was repeated after a reconnection.
             AccessRefused: This client has no right to the queue.
             BadRequest: `exchange` is the default exchange.
             WaitTimeout: There was no connection, or no answer, within `request_timeout`.
@@ -527,9 +527,9 @@ class Client(BlockingAdministration):
         A call in a forked child does nothing, because the connection belongs to the parent.
 
         Args:
-            error: The exception that ends the client's use, if any. It decides whether a receiver's
-                current message is acked, nacked or released. After a cancellation or an interrupt,
-                senders don't wait.
+            error: The exception that made you close the client, if any. It decides whether a
+                receiver's current message is acked, nacked or released. After a cancellation or an
+                interrupt, senders don't wait.
         """
         if self._closed or self._loop.over or not self._loop.closing():
             return

@@ -14,15 +14,15 @@ from ciphermq.crypto.group_records import VerifiedGroup
 class Groups:
     """Creates and changes groups, whose members share a key and a queue.
 
-    `Client.groups` is this object. A group's name consists of its owner's name, a slash and a
+    Get this object from `Client.groups`. A group's name consists of its owner's name, a slash and a
     second part, such as `alice/orders`. Only the owner can change the group.
 
     Methods that return a group's record return it verified, with `group`, `owner`, `clients`,
     `version`, `not_before_ms` and `not_after_ms`.
 
     A change takes effect once its record is signed, even if the call then fails or is cancelled.
-    The client sends such a record again within an hour and at its next connection. Repeat the call
-    so that senders learn of the change at once.
+    The client sends such a record again within an hour and at its next connection. To let senders
+    see the change sooner, repeat the failed call.
     """
 
     def __init__(self, loop: Loop, own: groups.Groups) -> None:
@@ -71,7 +71,7 @@ class Groups:
 
         Args:
             name: The group's name, which begins with this client's id and a slash.
-            members: The other members. This client is always one.
+            members: The other members. This client is always a member.
             days: How long each record is valid, 1 to 365 whole days. A longer time lets others keep
                 sending while this client is offline, but it also lets a hostile broker hide a
                 member's removal from a sender for longer. If the identity has a key rotation
@@ -89,7 +89,7 @@ class Groups:
             WaitTimeout: There was no connection, or no answer, in time.
 
         Cancellation:
-            A change that was already signed still counts.
+            If the new record was already signed, the change still takes effect.
         """
         return self._loop.run(self._groups.create(name, members, days=days))
 
@@ -111,7 +111,7 @@ class Groups:
             WaitTimeout: There was no connection, or no answer, in time.
 
         Cancellation:
-            A change that was already signed still counts.
+            If the new record was already signed, the change still takes effect.
         """
         return self._loop.run(self._groups.add(name, *members))
 
@@ -136,12 +136,12 @@ class Groups:
             WaitTimeout: There was no connection, or no answer, in time.
 
         Cancellation:
-            A change that was already signed still counts.
+            If the new record was already signed, the change still takes effect.
         """
         return self._loop.run(self._groups.remove(name, *members))
 
     def renew(self, name: str, *, days: int | timedelta | None = None) -> VerifiedGroup:
-        """Sign a new record with the same members. A connected owner does so every day.
+        """Sign a new record with the same members. A connected owner does this daily.
 
         Args:
             name: The group.
@@ -158,14 +158,14 @@ class Groups:
             WaitTimeout: There was no connection, or no answer, in time.
 
         Cancellation:
-            A change that was already signed still counts.
+            If the new record was already signed, the change still takes effect.
         """
         return self._loop.run(self._groups.renew(name, days=days))
 
     def delete(self, name: str) -> int:
         """Delete a group, and its queue with its messages.
 
-        `create` can then make another group of that name, which has none of this one's keys.
+        `create` can then make another group of that name, with none of the deleted group's keys.
 
         Args:
             name: The group.

@@ -51,8 +51,8 @@ class Receiver:
       the queue, and the delivery doesn't count as an attempt;
     - by another exception, `break` or `return`, it is nacked.
 
-    To leave early with a finished message, call its `ack` first, or set a `limit`. A batch that
-    can't be opened becomes a dead letter, and the next one is delivered.
+    To leave the loop after handling a message, call the message's `ack` first, or set a `limit`. A
+    batch that can't be opened becomes a dead letter, and the next one is delivered.
     """
 
     def __init__(
@@ -186,7 +186,7 @@ class Receiver:
             UsageError: The receiver is closed.
 
         Cancellation:
-            Loses no message: a later call gets it.
+            No message is lost. A later call returns the next one.
         """
         return self._next(self._buffer.next_message)
 
@@ -205,7 +205,7 @@ class Receiver:
             UsageError: The receiver is closed.
 
         Cancellation:
-            Loses no message: a later call gets it.
+            No message is lost. A later call returns the next one.
         """
         return self._next(self._buffer.next_batch)
 
@@ -294,20 +294,20 @@ class Receiver:
         the message is nacked. A handler should raise `Requeue` if it can't handle any message at
         the moment. That message and all unstarted ones then return to their places in the queue,
         and the handlers pause. The pause begins at about a second, and grows up to 30 s until a
-        handler succeeds. SQLite's errors for a full disk or a locked file count as `Requeue`, and
-        with a `PostgresInbox` so do PostgreSQL's errors for an outage.
+        handler succeeds. SQLite's errors for a full disk or a locked file are treated like
+        `Requeue`. With a `PostgresInbox`, so is a PostgreSQL outage.
 
         Each call gets a fresh copy of the caller's context variables.
 
         Args:
             handler: A plain function that takes a `Message`.
             concurrency: How many messages are handled at a time. Above 1, handlers run in threads
-                of their own, and only `key` keeps an order.
+                of their own, and messages may be handled out of order unless you set `key`.
             key: A plain function that returns a message's key, such as its account. Messages of one
                 key are handled one after another, in the queue's order. A failing message is
-                retried by this receiver without being requeued, and holds up only its key. If this
-                function raises, the message becomes a dead letter. The receiver must be
-                `exclusive`.
+                retried by this receiver without being requeued, and delays only messages with the
+                same key. If the `key` function raises, the message becomes a dead letter. The
+                receiver must be `exclusive`.
             handler_timeout: How long a call may take. Until then, the receiver keeps the broker
                 from redelivering the message. After that the message is nacked, and its Inbox
                 transaction doesn't commit. A thread can't be cancelled, so the handler still counts
@@ -316,8 +316,8 @@ class Receiver:
 
         Raises:
             WaitTimeout: Nothing arrived within the receiver's `timeout`.
-            ReceiverFault: This machine can't open messages now, or a handler raised such a fault
-                other than `Requeue`. The messages stay in the queue.
+            ReceiverFault: This machine can't open messages now, or a handler raised a
+                `ReceiverFault` other than `Requeue`. The messages stay in the queue.
             Refused: The broker refused or ended the consumer: `NotFound`, `AccessRefused`,
                 `Superseded`.
             UsageError: An argument is invalid, `concurrency` is above 1 with an `Inbox` in SQLite,
@@ -421,7 +421,7 @@ class Receiver:
         return self._arrivals.fetching
 
     def stop(self) -> None:
-        """Deliver no more messages, and requeue those that the application has not got.
+        """Deliver no more messages, and requeue the prefetched ones.
 
         Loops end, `next` returns None, and `run` returns when its handlers have finished. Messages
         that were delivered can still be settled.
@@ -438,9 +438,9 @@ class Receiver:
         call does nothing.
 
         Args:
-            error: The exception that ends the receiver's use, if any. The current message of a loop
-                is released after a cancellation, an interrupt or a `ReceiverFault`, acked after
-                `AlreadyDone`, and otherwise nacked.
+            error: The exception that made you close the receiver, if any. The current message of a
+                loop is released after a cancellation, an interrupt or a `ReceiverFault`, acked
+                after `AlreadyDone`, and otherwise nacked.
 
         Raises:
             InboxError: The last acks can't be committed to the Inbox. Their messages are

@@ -32,8 +32,8 @@ class Sender:
     `Client.sender` makes a sender. Concurrent messages share batches. Leaving its block closes it.
 
     After `WaitTimeout`, `ConnectionLost` or a cancellation, a message may have been stored. Sending
-    it again makes a new message, which the receiver can't tell from an intended second one. Where
-    that matters, use an `Outbox`.
+    it again creates a message with a new id, so the receiver can't detect the duplicate. To avoid
+    such duplicates, use an `Outbox`.
     """
 
     def __init__(self, loop: Loop, sender: sending.Sender) -> None:
@@ -78,8 +78,8 @@ class Sender:
             CertificateError: This client's own certificate is not valid.
             WaitTimeout: There was no confirmation within the sender's timeout. The message may have
                 been stored.
-            ConnectionLost: The client was closed before the confirmation, or the broker refused the
-                message after an attempt that had no answer. The message may have been stored.
+            ConnectionLost: The client was closed before the confirmation, or one attempt got no
+                answer and the broker refused the retry. The message may have been stored.
 
         Cancellation:
             Withdraws a message that is not sealed yet. A sealed message may still be stored.
@@ -190,11 +190,11 @@ class Sender:
             CertificateError: This client's own certificate is not valid.
             WaitTimeout: There was no confirmation within the sender's timeout. The message may have
                 been stored.
-            ConnectionLost: The client was closed before the confirmation, or the broker refused the
-                message after an attempt that had no answer. The message may have been stored.
+            ConnectionLost: The client was closed before the confirmation, or one attempt got no
+                answer and the broker refused the retry. The message may have been stored.
 
         Cancellation:
-            Stops the upload. Receivers get nothing, unless the broker had all of it already.
+            Stops the upload. Receivers get nothing, unless the broker already had the whole file.
         """
         return self._loop.run(
             self._sender.send_file(
@@ -243,8 +243,9 @@ class Sender:
             Refused: The broker did not store a batch.
             WaitTimeout: A batch was not confirmed within the sender's timeout. It may have been
                 stored.
-            ConnectionLost: The client was closed before a confirmation, or the broker refused a
-                batch after an attempt that had no answer. That batch may have been stored.
+            ConnectionLost: The client was closed before a confirmation, or one attempt to send a
+                batch got no answer and the broker refused the retry. That batch may have been
+                stored.
 
         Cancellation:
             Takes no more messages. Batches in flight may still be stored.
@@ -373,8 +374,8 @@ class Relay:
             http: `HOST:PORT` at which to serve `/health/live`, `/health/ready` and `/metrics`.
 
         Raises:
-            StoreError: The Outbox can't be used, and waiting doesn't help: a table or a right is
-                missing, for example.
+            StoreError: The Outbox can't be used, and waiting doesn't help: a table or a privilege
+                is missing, for example.
             CertificateError: This client's certificate has expired or is revoked.
             CipherMQError: The broker keeps refusing this client, or another error has ended the
                 relay.
@@ -400,10 +401,10 @@ class Relay:
 
         Raises:
             WaitTimeout: `limit` has passed.
-            Refused: `limit` has passed because of this refusal, or a relay that is not `patient`
-                was refused.
+            Refused: The broker kept refusing messages until `limit` passed, or refused a relay with
+                `patient=False`.
             IdentityError: The only remaining messages were added by another identity.
-            CipherMQError: Another error stopped a message of a relay that is not `patient`.
+            CipherMQError: With `patient=False`, a message could not be sent for another reason.
             UsageError: The relay's block has not been entered.
 
         Cancellation:

@@ -12,7 +12,7 @@ from ciphermq.protocol.message import Payload
 class V1Peers:
     """Exchanges keys and messages with clients of CipherMQ 1.x.
 
-    `Client.v1` is this object. The broker must have `[one_x]` enabled in its configuration.
+    Get this object from `Client.v1`. The broker must have `[one_x]` enabled in its configuration.
     Registering and fetching keys work only with the broker's `cmq://` URL. A 1.x key is not signed,
     so it is used only after a person has confirmed (pinned) its fingerprint.
     """

@@ -68,7 +68,7 @@ async def _backend(call: ParsedCommand) -> Backend:
     "Add a broker; its name is looked up now",
 )
 async def add_backend(proxy: ControlledProxy, call: ParsedCommand) -> None:
-    """Adding the same broker again is no error, but adding a different one under that name is.
+    """Adding the same broker again does nothing. Adding a different one under its name fails.
 
     With SEND-PROXY, each connection to the broker begins with a PROXY header of version 1. With
     SEND-PROXY-V2, the header has version 2.
@@ -126,8 +126,9 @@ def _backend_line(backend: Backend) -> str:
 async def print_health(proxy: ControlledProxy, call: ParsedCommand) -> CommandReply:
     """Show which brokers answered when they were last tried.
 
-    After a broker has failed, sessions try it only as a last resort for 1 s. That time doubles with
-    each further failure, up to a minute. When the time is over, one session tries the broker again.
+    After a broker has failed, new sessions avoid it for 1 s, unless all other brokers fail too.
+    That time doubles with each further failure, up to a minute. When the time is over, one session
+    tries the broker again.
     """
     known = await proxy.health()
     value = {

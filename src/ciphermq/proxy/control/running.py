@@ -295,7 +295,7 @@ async def reload_config(proxy: ControlledProxy, call: ParsedCommand) -> None:
     """Reload the configuration from the file; sessions continue.
 
     Settings that the file lacks get their defaults. If the file has an error, nothing changes.
-    Renewed certificates are read.
+    Certificate files are reloaded too.
     """
     loaded = await asyncio.to_thread(config.load, _file(proxy))
     await asyncio.to_thread(tls.check, loaded)

@@ -88,7 +88,7 @@ async def set_publish_rule(proxy: ControlledProxy, call: ParsedCommand) -> None:
     """Seal the matching messages for these receivers: clients and groups, joined by commas.
 
     In `exchange`, `*` matches any characters, and `""` is the default exchange. In `routing_key`,
-    `*` matches one word and `#` any number of words. The first rule that matches counts, and BEFORE
+    `*` matches one word and `#` any number of words. The first matching rule applies, and BEFORE
     puts this rule in front of another. A rule without TO has no receivers, and its messages are
     sent unencrypted. After SEAL STRICT ON, such a rule must confirm this with PLAIN. In a virtual
     host that has rules, a message that matches none is refused.
@@ -135,13 +135,13 @@ async def set_consume_rule(proxy: ControlledProxy, call: ParsedCommand) -> None:
 
     A sealed message is accepted if it was sealed under one of the publish rules in `rules`, by one
     of the clients or groups in `senders`. Separate the names in each list with commas. In `queue`,
-    `*` matches any characters. The first rule that matches counts, so a new rule is put in front of
-    any rule that matches all of its queues. REQUIRED refuses messages that are not sealed. SIGNED
-    refuses sealed messages without a signature of their own. UNCHANGED refuses messages that arrive
-    by another exchange or routing key, or were sent directly to another queue. AGE refuses messages
-    that are older than `age`, and 0 allows any age. Refused messages go to `refused_queue`, which
-    by default is the queue's name followed by `.refused`. FROM also accepts messages that a shovel
-    or federation brings from the virtual hosts in `other_vhosts`.
+    `*` matches any characters. The first matching rule applies, so the proxy inserts a new rule
+    before any broader rule that would hide it. REQUIRED refuses messages that are not sealed.
+    SIGNED refuses sealed messages without a signature of their own. UNCHANGED refuses messages that
+    arrive by another exchange or routing key, or were sent directly to another queue. AGE refuses
+    messages that are older than `age`, and 0 allows any age. Refused messages go to
+    `refused_queue`, which by default is the queue's name followed by `.refused`. FROM also accepts
+    messages that a shovel or federation brings from the virtual hosts in `other_vhosts`.
     """
     age = call.get("age")
     new = ConsumeRule(

@@ -23,7 +23,7 @@ from ciphermq.testing.inline.services import InlineService, InlineServices
 
 INLINE_CHAIN: Final = 10_000  # limit
 """The longest chain of handlers that each send the next message, in one call of
-`InlineBroker.run_until_idle`. A longer one counts as endless."""
+`InlineBroker.run_until_idle`. A longer chain is treated as an infinite loop."""
 
 
 class _InlineDelivery(NamedTuple):

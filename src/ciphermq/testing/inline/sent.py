@@ -14,7 +14,7 @@ class SentMessage:
     """One call of `Service.send`, as `InlineBroker.sent` lists it.
 
     Attributes:
-        id: What `send` has returned.
+        id: The id that `send` returned.
         sender: The name of the service that has sent it.
         to: The clients and groups that can open it.
         payload: The encoded payload.

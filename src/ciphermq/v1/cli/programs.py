@@ -32,7 +32,7 @@ RECEIVED: Final = Path("data/received_messages.jsonl")
 
 _ConfigOption = Annotated[
     Path,
-    typer.Option("--config", "-c", help="A client's configuration of 1.x, as it is."),
+    typer.Option("--config", "-c", help="An unmodified 1.x client configuration."),
 ]
 _DialectOption = Annotated[
     str | None,
@@ -81,8 +81,8 @@ def sender(
     message is retried if the server doesn't acknowledge it. The exit status is 0 only if all
     messages were acknowledged.
 
-    Set `one_x.dialect` in the sender's and the receivers' files. Otherwise the section `sender`
-    also selects the encryption of 1.5, as it does in a file of 1.x.
+    Set `one_x.dialect` in the sender's and the receivers' files. Without that setting, a file that
+    has a `sender` section selects the encryption of CipherMQ 1.5.
     """
     from ciphermq.v1.cli.console import V1Console
     from ciphermq.v1.client_settings import SenderFile

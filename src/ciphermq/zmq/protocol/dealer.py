@@ -65,9 +65,10 @@ class Timeouts:
 
     Args:
         handshake: The timeout of a TLS handshake.
-        keepalive: The silence after which a keep-alive is sent. After three unanswered ones, the
-            session is lost.
-        idle: The silence after which a server drops a session. Its client then makes a new one.
+        keepalive: The idle time after which a keep-alive is sent. After three unanswered
+            keep-alives, the session is lost.
+        idle: The idle time after which a server drops a session. The client then starts a new
+            session.
         retire: How long a replaced session can still receive answers.
         tls_records: The number of TLS records in one direction after which a session is replaced.
     """

@@ -179,8 +179,8 @@ class _LoopSocket:
     def close(self) -> None:
         """Send what can be sent at once, end the sessions, and close the socket.
 
-        This can't wait for the peer, so call `drain` first. A warning says how many messages are
-        unacknowledged. ZeroMQ goes on sending for its LINGER time. A second call does nothing.
+        `close` doesn't wait for the peer, so call `drain` first. A warning says how many messages
+        are unacknowledged. ZeroMQ goes on sending for its LINGER time. A second call does nothing.
         """
         if self._closed:
             return
@@ -220,7 +220,8 @@ class _LoopSocket:
         """Wait up to two seconds until the peer has acknowledged all sent messages.
 
         A handshake may have to finish first, and the peer's application has to receive the
-        messages. Leaving `async with` does this too. Messages are sent without this call.
+        messages. Leaving `async with` also drains the socket. Messages are sent even if you never
+        call `drain`.
 
         Cancellation:
             Cancelling the call ends only the wait. The messages are still sent.
@@ -402,7 +403,7 @@ class TlsDealer(DealerSessions, _LoopSocket):
     """A DEALER socket whose messages go through TLS to one `TlsRouter`, over any number of hops.
 
     An error that ends a session is raised once, by the next call or at the end of the block. The
-    call after that begins a new session. Messages in flight in the old one may be lost.
+    call after that begins a new session. Messages in flight in the old session may be lost.
 
     Make the socket in a running event loop, and use it only there. Leaving `async with` drains and
     closes it.
@@ -453,10 +454,10 @@ class TlsDealer(DealerSessions, _LoopSocket):
     async def send_multipart(self, parts: Sequence[Buffer]) -> None:
         """Send a message of one or more parts.
 
-        This waits while too much is in flight. After an error, the message is not sent.
+        The call waits while too much data is unacknowledged. If it raises, the message is not sent.
 
-        While 65,536 messages wait to be received, the socket reads no acknowledgements either, so a
-        caller that never receives ends up waiting here.
+        Once 65,536 incoming messages are unread, the socket stops reading, even acknowledgements.
+        So if you never receive, this call eventually blocks.
 
         Args:
             parts: Up to 4,096 buffers, of 64 MiB in all.
@@ -488,10 +489,10 @@ class TlsDealer(DealerSessions, _LoopSocket):
     async def send(self, data: Buffer) -> None:
         """Send a message of one part.
 
-        This waits while too much is in flight. After an error, the message is not sent.
+        The call waits while too much data is unacknowledged. If it raises, the message is not sent.
 
-        While 65,536 messages wait to be received, the socket reads no acknowledgements either, so a
-        caller that never receives ends up waiting here.
+        Once 65,536 incoming messages are unread, the socket stops reading, even acknowledgements.
+        So if you never receive, this call eventually blocks.
 
         Args:
             data: A buffer of up to 64 MiB.
@@ -592,8 +593,8 @@ class TlsReq(TlsDealer):
 class TlsRouter(RouterSessions, _LoopSocket):
     """A ROUTER socket for many TLS clients, each identified by its certificate.
 
-    When a session fails, `on_end` is called and the others go on. The socket reads ahead until
-    65,536 messages wait to be received.
+    When a session fails, `on_end` is called, and the other sessions continue. The socket reads
+    ahead until 65,536 messages wait to be received.
 
     Make the socket in a running event loop, and use it only there. Leaving `async with` drains and
     closes it.
@@ -603,8 +604,9 @@ class TlsRouter(RouterSessions, _LoopSocket):
         context: The ZeroMQ context. The default is the process's own.
         bare: Also admit REQ sockets with the bare protocol: TLS bytes after an empty frame, and
             nothing else.
-        on_end: Called when a session ends, with its `Peer` if that was known yet, and with the
-            error, or None after an orderly end. It must return at once and not use the router.
+        on_end: Called when a session ends. The arguments are the `Peer` (None if not yet known) and
+            the error (None after a clean close). The function must return at once and not use the
+            router.
         times: The sessions' timeouts.
         bounds: The limits on sessions.
 
@@ -667,20 +669,20 @@ class TlsRouter(RouterSessions, _LoopSocket):
     async def send_multipart(self, peer: Peer, parts: Sequence[Buffer]) -> None:
         """Send a message of one or more parts to a peer.
 
-        This waits while too much is in flight. After an error, the message is not sent.
+        The call waits while too much data is unacknowledged. If it raises, the message is not sent.
 
-        While 65,536 messages wait to be received, the socket reads no acknowledgements either, so a
-        caller that never receives ends up waiting here.
+        Once 65,536 incoming messages are unread, the socket stops reading, even acknowledgements.
+        So if you never receive, this call eventually blocks.
 
         Args:
             peer: The peer.
             parts: Up to 4,096 buffers, of 64 MiB in all.
 
         Raises:
-            ConnectionLost: The peer's session has ended. The answer to a request that a REQ has
-                abandoned is dropped without an error.
-            UsageError: The message is invalid, the socket is closed, or the peer is a REQ that
-                waits for no answer.
+            ConnectionLost: The peer's session has ended. If a REQ peer has abandoned its request,
+                the answer is dropped without an error.
+            UsageError: The message is invalid, the socket is closed, or the peer is a REQ that is
+                not expecting an answer.
 
         Cancellation:
             If the call is cancelled, the message is not sent.
@@ -699,20 +701,20 @@ class TlsRouter(RouterSessions, _LoopSocket):
     async def send(self, peer: Peer, data: Buffer) -> None:
         """Send a message of one part to a peer.
 
-        This waits while too much is in flight. After an error, the message is not sent.
+        The call waits while too much data is unacknowledged. If it raises, the message is not sent.
 
-        While 65,536 messages wait to be received, the socket reads no acknowledgements either, so a
-        caller that never receives ends up waiting here.
+        Once 65,536 incoming messages are unread, the socket stops reading, even acknowledgements.
+        So if you never receive, this call eventually blocks.
 
         Args:
             peer: The peer.
             data: A buffer of up to 64 MiB.
 
         Raises:
-            ConnectionLost: The peer's session has ended. The answer to a request that a REQ has
-                abandoned is dropped without an error.
-            UsageError: The message is invalid, the socket is closed, or the peer is a REQ that
-                waits for no answer.
+            ConnectionLost: The peer's session has ended. If a REQ peer has abandoned its request,
+                the answer is dropped without an error.
+            UsageError: The message is invalid, the socket is closed, or the peer is a REQ that is
+                not expecting an answer.
 
         Cancellation:
             If the call is cancelled, the message is not sent.

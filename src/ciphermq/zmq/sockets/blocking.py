@@ -358,7 +358,7 @@ class TlsDealer(DealerSessions, BlockingSocket):
     """A DEALER socket whose messages go through TLS to one `TlsRouter`, over any number of hops.
 
     An error that ends a session is raised once, by the next call or at the end of the block. The
-    call after that begins a new session. Messages in flight in the old one may be lost.
+    call after that begins a new session. Messages in flight in the old session may be lost.
 
     Threads may share the socket, and a background thread keeps its sessions alive. Leaving its
     `with` block closes it.
@@ -411,7 +411,7 @@ class TlsDealer(DealerSessions, BlockingSocket):
     def send_multipart(self, parts: Sequence[Buffer], *, timeout: Seconds | None = None) -> None:
         """Send a message of one or more parts.
 
-        This waits while too much is in flight. After an error, the message is not sent.
+        The call waits while too much data is unacknowledged. If it raises, the message is not sent.
 
         Args:
             parts: Up to 4,096 buffers, of 64 MiB in all.
@@ -444,7 +444,7 @@ class TlsDealer(DealerSessions, BlockingSocket):
     def send(self, data: Buffer, *, timeout: Seconds | None = None) -> None:
         """Send a message of one part.
 
-        This waits while too much is in flight. After an error, the message is not sent.
+        The call waits while too much data is unacknowledged. If it raises, the message is not sent.
 
         Args:
             data: A buffer of up to 64 MiB.
@@ -587,8 +587,8 @@ class TlsReq(TlsDealer):
 class TlsRouter(RouterSessions, BlockingSocket):
     """A ROUTER socket for many TLS clients, each identified by its certificate.
 
-    When a session fails, `on_end` is called and the others go on. The socket reads ahead until
-    65,536 messages wait to be received.
+    When a session fails, `on_end` is called, and the other sessions continue. The socket reads
+    ahead until 65,536 messages wait to be received.
 
     Threads may share the socket, and a background thread keeps its sessions alive. Leaving its
     `with` block closes it.
@@ -598,9 +598,9 @@ class TlsRouter(RouterSessions, BlockingSocket):
         context: The ZeroMQ context. The default is the process's own.
         bare: Also admit REQ sockets with the bare protocol: TLS bytes after an empty frame, and
             nothing else.
-        on_end: Called when a session ends, with its `Peer` if that was known yet, and with the
-            error, or None after an orderly end. It must return at once and not use the router. The
-            background thread may call it.
+        on_end: Called when a session ends. The arguments are the `Peer` (None if not yet known) and
+            the error (None after a clean close). The function must return at once and not use the
+            router. The background thread may call it.
         times: The sessions' timeouts.
         bounds: The limits on sessions.
 
@@ -673,7 +673,7 @@ class TlsRouter(RouterSessions, BlockingSocket):
     ) -> None:
         """Send a message of one or more parts to a peer.
 
-        This waits while too much is in flight. After an error, the message is not sent.
+        The call waits while too much data is unacknowledged. If it raises, the message is not sent.
 
         Args:
             peer: The peer.
@@ -682,10 +682,10 @@ class TlsRouter(RouterSessions, BlockingSocket):
 
         Raises:
             WaitTimeout: `timeout` has passed.
-            ConnectionLost: The peer's session has ended. The answer to a request that a REQ has
-                abandoned is dropped without an error.
-            UsageError: The message is invalid, the socket is closed, or the peer is a REQ that
-                waits for no answer.
+            ConnectionLost: The peer's session has ended. If a REQ peer has abandoned its request,
+                the answer is dropped without an error.
+            UsageError: The message is invalid, the socket is closed, or the peer is a REQ that is
+                not expecting an answer.
         """
         lock = self._lock
         if not lock.acquire(False):  # take the lock directly for speed, as in `TlsDealer`
@@ -713,7 +713,7 @@ class TlsRouter(RouterSessions, BlockingSocket):
     def send(self, peer: Peer, data: Buffer, *, timeout: Seconds | None = None) -> None:
         """Send a message of one part to a peer.
 
-        This waits while too much is in flight. After an error, the message is not sent.
+        The call waits while too much data is unacknowledged. If it raises, the message is not sent.
 
         Args:
             peer: The peer.
@@ -722,10 +722,10 @@ class TlsRouter(RouterSessions, BlockingSocket):
 
         Raises:
             WaitTimeout: `timeout` has passed.
-            ConnectionLost: The peer's session has ended. The answer to a request that a REQ has
-                abandoned is dropped without an error.
-            UsageError: The message is invalid, the socket is closed, or the peer is a REQ that
-                waits for no answer.
+            ConnectionLost: The peer's session has ended. If a REQ peer has abandoned its request,
+                the answer is dropped without an error.
+            UsageError: The message is invalid, the socket is closed, or the peer is a REQ that is
+                not expecting an answer.
         """
         self.send_multipart(peer, [data], timeout=timeout)
 

@@ -30,9 +30,9 @@ from ciphermq.protocol.message import OutgoingMessage, Payload
 class PostgresOutbox(OutboxBase):
     """Stores messages in PostgreSQL, encrypted, in the application's own transactions.
 
-    `Client.relay` or `Client.drain` sends them. Any number of relays may run, but only one sends at
-    a time. Threads and tasks may share an Outbox. Creating an Outbox reads no file and opens no
-    connection. Leaving its `with` block closes it.
+    `Client.relay` or `Client.drain` sends the messages. Any number of relays may run, but only one
+    sends at a time. Threads and tasks may share an Outbox. Creating an Outbox reads no file and
+    opens no connection. Leaving its `with` block closes it.
 
     Args:
         database: Where the tables are, for the Outbox's own connection: a URL, libpq's `key=value`
@@ -44,8 +44,8 @@ class PostgresOutbox(OutboxBase):
         timeout: How long a statement on the Outbox's own connection may take.
         clock: Returns the time in seconds since 1970.
         prepare: Whether a psycopg connection may prepare the statement of `add`, so that PostgreSQL
-            need not plan it each time. The prepared statement stays in the session, so a connection
-            pooler must support that. Other drivers follow their own settings.
+            need not plan it each time. If you use a connection pooler, it must support prepared
+            statements. Other drivers follow their own settings.
 
     Raises:
         UsageError: `database` is malformed, or `identity` is missing.
@@ -97,10 +97,10 @@ class PostgresOutbox(OutboxBase):
         return TABLES.sql(since)
 
     def create_tables(self) -> None:
-        """Create or upgrade the tables, unless that was done. Several processes may do so at once.
+        """Create or upgrade the tables if necessary. Several processes may do so at once.
 
         Raises:
-            StoreError: The database is down, or a right is missing.
+            StoreError: The database is down, or a privilege is missing.
         """
         self._store.create_tables()
 
@@ -144,7 +144,8 @@ class PostgresOutbox(OutboxBase):
                 connection.
             payload: Bytes, another buffer, or text, which is sent as UTF-8.
             to: The client or group that can open the messages, or up to 32 of them. Without
-                `queue`, `exchange` and `routing_key`, the messages go to the inbox queue of each.
+                `queue`, `exchange` and `routing_key`, the messages go to each receiver's inbox
+                queue.
             queue: The queue to send to instead.
             exchange: The exchange to send through instead.
             routing_key: The routing key for `exchange`.
@@ -170,7 +171,7 @@ class PostgresOutbox(OutboxBase):
             BatchTooLarge: A message has more than 1 MiB with its headers, or the names don't fit a
                 batch's header.
             OutboxFull: Too many messages for this destination lack a receipt.
-            StoreError: The database is down, or a table or a right is missing.
+            StoreError: The database is down, or a table or a privilege is missing.
             IdentityError: The identity can't be opened, or its certificate is not valid.
         """
         message = outgoing_message(payload, headers, content_type)
@@ -202,7 +203,8 @@ class PostgresOutbox(OutboxBase):
                 connection.
             messages: Payloads, or `OutgoingMessage` objects.
             to: The client or group that can open the messages, or up to 32 of them. Without
-                `queue`, `exchange` and `routing_key`, the messages go to the inbox queue of each.
+                `queue`, `exchange` and `routing_key`, the messages go to each receiver's inbox
+                queue.
             queue: The queue to send to instead.
             exchange: The exchange to send through instead.
             routing_key: The routing key for `exchange`.
@@ -224,7 +226,7 @@ class PostgresOutbox(OutboxBase):
             BatchTooLarge: A message has more than 1 MiB with its headers, or the names don't fit a
                 batch's header.
             OutboxFull: Too many messages for this destination lack a receipt.
-            StoreError: The database is down, or a table or a right is missing.
+            StoreError: The database is down, or a table or a privilege is missing.
             IdentityError: The identity can't be opened, or its certificate is not valid.
         """
         source, position = self._checked_source(source, position, message_ids)
@@ -256,7 +258,8 @@ class PostgresOutbox(OutboxBase):
                 `AsyncSession` or `AsyncConnection`.
             payload: Bytes, another buffer, or text, which is sent as UTF-8.
             to: The client or group that can open the messages, or up to 32 of them. Without
-                `queue`, `exchange` and `routing_key`, the messages go to the inbox queue of each.
+                `queue`, `exchange` and `routing_key`, the messages go to each receiver's inbox
+                queue.
             queue: The queue to send to instead.
             exchange: The exchange to send through instead.
             routing_key: The routing key for `exchange`.
@@ -282,7 +285,7 @@ class PostgresOutbox(OutboxBase):
             BatchTooLarge: A message has more than 1 MiB with its headers, or the names don't fit a
                 batch's header.
             OutboxFull: Too many messages for this destination lack a receipt.
-            StoreError: The database is down, or a table or a right is missing.
+            StoreError: The database is down, or a table or a privilege is missing.
             IdentityError: The identity can't be opened, or its certificate is not valid.
 
         Cancellation:
@@ -317,7 +320,8 @@ class PostgresOutbox(OutboxBase):
                 `AsyncSession` or `AsyncConnection`.
             messages: Payloads, or `OutgoingMessage` objects.
             to: The client or group that can open the messages, or up to 32 of them. Without
-                `queue`, `exchange` and `routing_key`, the messages go to the inbox queue of each.
+                `queue`, `exchange` and `routing_key`, the messages go to each receiver's inbox
+                queue.
             queue: The queue to send to instead.
             exchange: The exchange to send through instead.
             routing_key: The routing key for `exchange`.
@@ -339,7 +343,7 @@ class PostgresOutbox(OutboxBase):
             BatchTooLarge: A message has more than 1 MiB with its headers, or the names don't fit a
                 batch's header.
             OutboxFull: Too many messages for this destination lack a receipt.
-            StoreError: The database is down, or a table or a right is missing.
+            StoreError: The database is down, or a table or a privilege is missing.
             IdentityError: The identity can't be opened, or its certificate is not valid.
 
         Cancellation:

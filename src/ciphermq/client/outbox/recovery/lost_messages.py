@@ -49,8 +49,8 @@ class ResentMessages(msgspec.Struct, frozen=True):
         kept_since_ms: The time, in milliseconds since 1970, before which receipts have been deleted
             because of `Receipts.keep`. If `since` is earlier, the messages in between are neither
             sent nor counted.
-        resumed_since_ms: If an earlier call with an earlier `since` was interrupted, this call has
-            used that time instead, and this is that time. Otherwise None.
+        resumed_since_ms: Normally None. If a previous call with an earlier `since` was interrupted,
+            this call resent from that earlier time, which is given here.
     """
 
     messages: int

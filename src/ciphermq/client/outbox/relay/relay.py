@@ -87,8 +87,8 @@ class Relay:
     of the block.
 
     Attributes:
-        confirmed: The number of messages that the broker has confirmed since the relay began. One
-            that is sent again counts again.
+        confirmed: The number of messages that the broker has confirmed since the relay began. A
+            resent message is counted again.
 
     Raises:
         StoreError: On entering the block, if the Outbox can't be used, or is in SQLite and has a
@@ -188,8 +188,8 @@ class Relay:
             http: `HOST:PORT` at which to serve `/health/live`, `/health/ready` and `/metrics`.
 
         Raises:
-            StoreError: The Outbox can't be used, and waiting doesn't help: a table or a right is
-                missing, for example.
+            StoreError: The Outbox can't be used, and waiting doesn't help: a table or a privilege
+                is missing, for example.
             CertificateError: This client's certificate has expired or is revoked.
             CipherMQError: The broker keeps refusing this client, or another error has ended the
                 relay.
@@ -231,10 +231,10 @@ class Relay:
 
         Raises:
             WaitTimeout: `limit` has passed.
-            Refused: `limit` has passed because of this refusal, or a relay that is not `patient`
-                was refused.
+            Refused: The broker kept refusing messages until `limit` passed, or refused a relay with
+                `patient=False`.
             IdentityError: The only remaining messages were added by another identity.
-            CipherMQError: Another error stopped a message of a relay that is not `patient`.
+            CipherMQError: With `patient=False`, a message could not be sent for another reason.
             UsageError: The relay's block has not been entered.
 
         Cancellation:

@@ -64,9 +64,9 @@ __all__ = ["FailedMessages", "Outbox"]
 class Outbox(OutboxBase):
     """Stores messages in SQLite, in the same transaction as the data that they are about.
 
-    `Client.relay` or `Client.drain` sends them, and deletes them once they are confirmed or, with
-    `receipts`, once their receivers have answered. Use an Outbox in the thread and the process that
-    made it; the relay has a connection of its own. Leaving its `with` block closes it.
+    `Client.relay` or `Client.drain` sends the messages. A message is deleted once the broker
+    confirms it or, with `receipts`, once its receipts arrive. Use an Outbox in the thread and the
+    process that made it; the relay has a connection of its own. Leaving its `with` block closes it.
 
     Args:
         where: A file for the Outbox alone, created if needed, or the application's own connection.
@@ -127,7 +127,7 @@ class Outbox(OutboxBase):
         """Commit the writes and the added messages of a `with` block together.
 
         If the block raises, nothing is committed. An application that begins transactions on its
-        own connection doesn't need this, since `add` joins an open one.
+        own connection doesn't need this method, since `add` joins any open transaction.
 
         Yields:
             The database connection, inside a transaction.
@@ -160,7 +160,8 @@ class Outbox(OutboxBase):
         Args:
             payload: Bytes, another buffer, or text, which is sent as UTF-8.
             to: The client or group that can open the messages, or up to 32 of them. Without
-                `queue`, `exchange` and `routing_key`, the messages go to the inbox queue of each.
+                `queue`, `exchange` and `routing_key`, the messages go to each receiver's inbox
+                queue.
             queue: The queue to send to instead.
             exchange: The exchange to send through instead.
             routing_key: The routing key for `exchange`.
@@ -219,7 +220,8 @@ class Outbox(OutboxBase):
         Args:
             messages: Payloads, or `OutgoingMessage` objects.
             to: The client or group that can open the messages, or up to 32 of them. Without
-                `queue`, `exchange` and `routing_key`, the messages go to the inbox queue of each.
+                `queue`, `exchange` and `routing_key`, the messages go to each receiver's inbox
+                queue.
             queue: The queue to send to instead.
             exchange: The exchange to send through instead.
             routing_key: The routing key for `exchange`.
@@ -256,11 +258,11 @@ class Outbox(OutboxBase):
     def encrypt_waiting(self) -> int:
         """Encrypt the rows from before the Outbox got its `identity`, so that a relay sends them.
 
-        Call it once, not at each start. It makes every unencrypted row count as genuine, whoever
-        has written that row.
+        Call this method once, not at each start: it trusts every unencrypted row, even a row that
+        an attacker has inserted.
 
         Returns:
-            The number of their messages.
+            The number of messages that were encrypted.
 
         Raises:
             UsageError: The Outbox has no `identity`.
