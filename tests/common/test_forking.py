@@ -1,4 +1,4 @@
-"""A forked child keeps none of its parent's locks and ports."""
+"""A forked child keeps none of its parent's locks and ports, except the lock of a table."""
 
 from __future__ import annotations
 
@@ -17,8 +17,10 @@ from support.forked_child import idle_child
 
 @pytest.mark.needs("tables")
 @pytest.mark.parametrize("is_new", [True, False])
-def test_a_child_neither_keeps_nor_ends_the_lock_of_a_tables_writer(tmp_path, is_new):
-    from ciphermq.tables import LAYOUTS, create_table, open_table
+def test_a_daemon_stays_the_only_writer_of_a_table_that_was_opened_before_its_fork(
+    tmp_path, is_new
+):
+    from ciphermq.tables import LAYOUTS, create_table, open_table, read_table
 
     path = tmp_path / "table"
     table = create_table(path, next(iter(LAYOUTS)), slots=64, key_size=8, value_size=8)
@@ -26,11 +28,12 @@ def test_a_child_neither_keeps_nor_ends_the_lock_of_a_tables_writer(tmp_path, is
     if not is_new:
         table.close()
         table, _ = open_table(path)
-    with idle_child():
+    with idle_child(), read_table(path) as reader:
+        table.close()
+        assert reader.has_writer
         with pytest.raises(TableInUse):
             open_table(path)
-        table.close()
-        open_table(path)[0].close()
+    open_table(path)[0].close()
 
 
 def test_a_child_keeps_no_lock_on_an_audit_trail(tmp_path):

@@ -33,12 +33,11 @@ import fcntl
 import mmap
 import os
 import struct
-from contextlib import ExitStack
 from pathlib import Path
 from typing import Final, NamedTuple
 from zlib import crc32
 
-from ciphermq._common import forking, system
+from ciphermq._common import system
 from ciphermq.errors import TableInUse, TableRefused, UsageError
 
 _MAGIC: Final = b"CMQTABL1"
@@ -102,15 +101,13 @@ class MappedFile:
     ends.
     """
 
-    def __init__(self, fd: int, path: Path, shape: Shape, *, lock: int | None) -> None:
-        """Map the file. `lock` is the writer's descriptor from `_lock`, or None for a reader."""
+    def __init__(self, fd: int, path: Path, shape: Shape, *, write: bool) -> None:
         self.path = path
         self.shape = shape
         self.map = mmap.mmap(
-            fd, shape.file_size, access=mmap.ACCESS_READ if lock is None else mmap.ACCESS_WRITE
+            fd, shape.file_size, access=mmap.ACCESS_WRITE if write else mmap.ACCESS_READ
         )
         self._fd = fd
-        self._lock = lock
         self._view = memoryview(self.map)
         self.counters = self._view[_COUNTERS_AT:_NOTE].cast("Q")
         self.tags = self._view[HEADER : shape.records_at].cast("I")
@@ -126,16 +123,16 @@ class MappedFile:
         new = _temporary_path(path)
         new.unlink(missing_ok=True)
         fd = os.open(new, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC | os.O_NOFOLLOW, 0o600)
-        with ExitStack() as undo:
-            undo.callback(new.unlink)
-            undo.callback(os.close, fd)
-            lock = _lock(new)
-            undo.callback(forking.close_lock, lock)
+        try:
+            fcntl.flock(fd, fcntl.LOCK_EX)
             system.allocate(fd, shape.file_size)
             fixed = _FIXED.pack(_MAGIC, _ORDER, *shape)
             os.pwrite(fd, fixed + _U32.pack(crc32(fixed)), 0)
-            made = cls(fd, path, shape, lock=lock)
-            undo.pop_all()
+            made = cls(fd, path, shape, write=True)
+        except BaseException:
+            os.close(fd)
+            new.unlink()
+            raise
         # A file counts as valid only if its change counter equals the value saved at the last
         # checkpoint. Make them differ, so that `open_table` refuses the new file until its first
         # checkpoint.
@@ -171,17 +168,13 @@ class MappedFile:
         the file is not a table."""
         flags = os.O_RDWR if write else os.O_RDONLY
         fd = os.open(path, flags | os.O_CLOEXEC | os.O_NOFOLLOW)
-        with ExitStack() as undo:
-            undo.callback(os.close, fd)
-            lock = None
+        try:
             if write:
-                lock = _lock(path)
-                undo.callback(forking.close_lock, lock)
-                if not os.path.sameopenfile(fd, lock):
-                    raise TableInUse(f"another process has just replaced {path}")
-            opened = cls(fd, path, _read_shape(fd, path), lock=lock)
-            undo.pop_all()
-        return opened
+                _lock(fd, path)
+            return cls(fd, path, _read_shape(fd, path), write=write)
+        except BaseException:
+            os.close(fd)
+            raise
 
     def is_locked(self) -> bool:
         """Return whether a writer has the file open, in this process or in another."""
@@ -202,8 +195,6 @@ class MappedFile:
             view.release()
         self.map.close()
         os.close(self._fd)
-        if self._lock is not None:
-            forking.close_lock(self._lock)
 
     # --- checkpoints --------------------------------------------------------------------------
 
@@ -244,25 +235,22 @@ def _temporary_path(path: Path) -> Path:
 
 def check_unused(path: Path) -> None:
     """Raise `TableInUse` if another process writes to the table at `path`."""
-    if path.exists():
-        forking.close_lock(_lock(path, os.O_RDONLY))
-
-
-def _lock(path: Path, access: int = os.O_RDWR) -> int:
-    """Take the writer's lock on a table, and return the descriptor that holds the lock.
-
-    A mapping keeps the locks of the descriptor that it was made from, and a forked child inherits
-    each mapping. So the lock has a descriptor of its own.
-    """
-    lock = forking.open_lock(lambda: os.open(path, access | os.O_CLOEXEC | os.O_NOFOLLOW))
+    if not path.exists():
+        return
+    fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC | os.O_NOFOLLOW)
     try:
-        fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-    except BaseException as error:
-        forking.close_lock(lock)
-        if isinstance(error, BlockingIOError):
-            raise TableInUse(f"another process writes to {path}") from error
-        raise
-    return lock
+        _lock(fd, path)
+    finally:
+        os.close(fd)
+
+
+def _lock(fd: int, path: Path) -> None:
+    # A forked child shares this lock on purpose. The child inherits the writable mapping, and is
+    # the only writer left if the program has forked to become a daemon.
+    try:
+        fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except BlockingIOError as error:
+        raise TableInUse(f"another process writes to {path}") from error
 
 
 def _read_shape(fd: int, path: Path) -> Shape:
