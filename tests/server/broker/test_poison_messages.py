@@ -553,3 +553,19 @@ def test_a_candidate_that_waits_for_a_worker_stays_isolated_and_is_blamed_only_o
         assert not rig.deliveries()
         rig.broker.release(connection, rig.now, lost=True)
         assert held.entry.crashes == {crashes: 1}
+
+
+def test_a_candidate_that_waits_for_a_worker_stays_isolated_after_its_neighbours_ack() -> None:
+    rig = Rig()
+    rig.queue()
+    rig.publish(count=2)
+    die(rig, 3)
+    rig.publish()
+    _, connection = rig.consume()
+    (held,) = rig.deliveries()
+    rig.broker.note_waiting(connection, held.tag, None, "worker")
+    rig.ack(held, 0)
+    assert held.bits == 0b10
+    assert not rig.deliveries()
+    rig.ack(held, 1)
+    assert numbers(rig.deliveries()) == [2]

@@ -341,8 +341,9 @@ class Deliveries:
                 self._wake(consumer.queue)
 
     def end_needless_isolation(self, held: Unacked) -> None:
-        """End a delivery's isolation if all of its unsettled messages only wait."""
-        if held.isolated and not held.bits & ~held.blameless:
+        """End a delivery's isolation if all of its unsettled messages only wait for a retry."""
+        # A message that waits for a worker is still a candidate, and its call is about to begin.
+        if held.isolated and not held.bits & (~held.blameless | held.entry.candidates):
             self._isolate(held, self._connection(held.owner), -1)
 
     def end_isolations(self, now: int, most: int) -> None:
