@@ -75,6 +75,20 @@ def broker_ids(batch_id: bytes, live: bytes, count: int) -> list[str]:
     return [ids.message_id(batch_id[:16], index) for index in bitmap.indices(bits)]
 
 
+async def may_read(context: ClientContext, queue: str) -> bool:
+    """Return whether the broker would let this client read a single dead letter in `queue`.
+
+    Unlike a refused read, this question leaves no refusal in the broker's log and audit trail.
+    """
+    connection = await context.connection.wait_connected(context.timeouts.request)
+    if not connection.hello.takes_dead_ids:
+        return False
+    decision = await connection.request(
+        frames.CheckAccess, client=context.name, action="consume", object=f"queue:{queue}"
+    )
+    return bool(decision.get("allowed"))
+
+
 async def ask_about(
     context: ClientContext, kind: type[frames.Request], queue: str, broker_id: str
 ) -> Any:

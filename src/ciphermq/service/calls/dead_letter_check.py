@@ -15,6 +15,7 @@ from typing import Final
 
 from ciphermq._common import clock
 from ciphermq.client.client import Client
+from ciphermq.client.dead_letters import may_read
 from ciphermq.client.receiving import settlements
 from ciphermq.client.receiving.messages import Message
 from ciphermq.client.receiving.settlements import Settlement
@@ -67,6 +68,9 @@ class DeadLetterCheck:
 
     async def _is_same_message(self, copy: Message, broker_id: str) -> bool:
         async with asyncio.timeout(self._timeout):
+            # The workers of a shared queue or a group often have no right to its dead letters.
+            if not await may_read(self._client._context, self._queue):  # noqa: SLF001
+                return False
             (letter,) = await self._client.open_dead_letters(self._queue, broker_id)
         if letter["error"] is not None:
             return False
