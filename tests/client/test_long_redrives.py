@@ -47,3 +47,29 @@ async def test_a_slow_redrive_times_out_only_if_it_stalls(
                 await bob.redrive("dead.bob")
     finally:
         recovered.set()
+
+
+async def test_new_dead_letters_do_not_prolong_a_stalled_redrive(broker, alice, bob, monkeypatch):
+    recovered = asyncio.Event()
+
+    async def stall(*_, **__):
+        await recovered.wait()
+        return 0
+
+    connection = await bob._context.connection.wait_connected(TIMEOUT)
+    monkeypatch.setattr(broker.engine, "redrive", stall)
+    async with bob.receiver() as messages:
+
+        async def add_dead_letter():
+            await alice.sender("bob").send("an order")
+            (await messages.next()).reject("not-yet")
+            await asyncio.sleep(TIMEOUT / 3)
+
+        await add_dead_letter()
+        monkeypatch.setattr(connection, "_timeout", TIMEOUT)
+        redrive = asyncio.create_task(bob.redrive("dead.bob"))
+        for _ in range(BATCHES):
+            await add_dead_letter()
+        recovered.set()
+        with pytest.raises(WaitTimeout, match="REDRIVE"):
+            await redrive

@@ -355,7 +355,7 @@ class Administration:
         """Move dead letters back to their original queues, and reset their delivery counts.
 
         Messages whose queue is gone or full stay where they are. A large redrive may take longer
-        than `request_timeout`, which starts anew whenever the number of dead letters changes.
+        than `request_timeout`, which starts anew whenever the number of dead letters falls.
 
         Args:
             queue: The dead-letter queue, usually `dead.NAME`.
@@ -381,9 +381,10 @@ class Administration:
         messages = None if messages is None else arguments.count("messages", messages)
         connection = await self._context.connection.wait_connected(self._context.timeouts.request)
 
-        async def remaining() -> list[object]:
+        async def remaining() -> int:
             rows = await connection.request(frames.List, what="queues", prefix=queue, exact=True)
-            return [row.get("messages_ready") for row in rows if row.get("name") == queue]
+            counts = (row.get("messages_ready") for row in rows if row.get("name") == queue)
+            return sum(count for count in counts if isinstance(count, int))
 
         # Several short requests would each reread the dead letters that can't move, and could
         # redrive a message again that has just failed again. So this is one long request.

@@ -234,13 +234,13 @@ class BrokerConnection:
         return await self._answer(self._send_request(kind, members), kind)
 
     async def long_request(
-        self, kind: type[Request], progress: Callable[[], Awaitable[object]], **members: Any
+        self, kind: type[Request], remaining: Callable[[], Awaitable[int]], **members: Any
     ) -> Any:
-        """Do what `request` does, but restart the timeout whenever `progress` has a new result."""
+        """Do what `request` does, but restart the timeout whenever the `remaining` work shrinks."""
         number = self._send_request(kind, members)
         try:
             async with asyncio.timeout(self._timeout) as timeout:
-                extending = asyncio.create_task(self._extend_on_progress(timeout, progress))
+                extending = asyncio.create_task(self._extend_on_progress(timeout, remaining))
                 try:
                     return await self._requests[number]
                 finally:
@@ -252,14 +252,14 @@ class BrokerConnection:
             self._kinds.pop(number, None)
 
     async def _extend_on_progress(
-        self, limit: asyncio.Timeout, progress: Callable[[], Awaitable[object]]
+        self, limit: asyncio.Timeout, remaining: Callable[[], Awaitable[int]]
     ) -> None:
-        previous = None
+        previous = 0
         while True:
             await asyncio.sleep(self._timeout / _PROGRESS_CHECKS)
             with suppress(CipherMQError):  # a failed check counts as no progress
-                latest = await progress()
-                if previous is not None and latest != previous and not limit.expired():
+                latest = await remaining()
+                if latest < previous and not limit.expired():
                     limit.reschedule(self._loop.time() + self._timeout)
                 previous = latest
 

@@ -305,7 +305,7 @@ class BlockingAdministration:
         """Move dead letters back to their original queues, and reset their delivery counts.
 
         Messages whose queue is gone or full stay where they are. A large redrive may take longer
-        than `request_timeout`, which starts anew whenever the number of dead letters changes.
+        than `request_timeout`, which starts anew whenever the number of dead letters falls.
 
         Args:
             queue: The dead-letter queue, usually `dead.NAME`.
