@@ -229,8 +229,8 @@ class SealingSettings(_Setting, frozen=True, kw_only=True):
     Relative paths start at the proxy's working directory.
 
     `strict` refuses sessions in virtual hosts without rules, and consumers of queues without a
-    rule. `only` names the virtual hosts that refuse any publish without a matching rule, even if
-    they have no rules at all. `clients` names, by virtual host, the certificates that may connect
+    rule. The virtual hosts listed in `only` refuse each publish that matches no rule, so without
+    rules they refuse them all. `clients` names, by virtual host, the certificates that may connect
     from other machines. `open_headers` names the headers that are also sent unencrypted, for
     exchanges that route by them.
     """

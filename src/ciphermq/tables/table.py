@@ -208,7 +208,7 @@ class _Table:
 class HashTable(_Table):
     """A hash table in a mapped file, open for writing by one thread at a time.
 
-    `create_table` and `open_table` return such a table. `len` gives the number of records, and
+    You get a table from `create_table` or `open_table`. `len` gives the number of records, and
     leaving a `with` block closes the table. A method raises `TableRefused` when it finds a damaged
     record, and after an exception has interrupted a change. In either case, create the table again.
     """
@@ -389,7 +389,7 @@ class HashTable(_Table):
 class TableReader(_Table):
     """A hash table in a mapped file, open for reading while another process writes to it.
 
-    `read_table` returns such a reader. `len` gives the number of records, and leaving a `with`
+    You get a reader from `read_table`. `len` gives the number of records, and leaving a `with`
     block closes the reader. A method raises `TableRefused` when it finds a damaged record, or when
     the writer doesn't finish a change, for example because it was killed. When the table grows or
     is created again, the reader switches to the new file.
