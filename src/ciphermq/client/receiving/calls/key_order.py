@@ -141,9 +141,9 @@ class KeyOrder:
         if self._loop.suspended or source.stopping or self._buffer.over:
             return None
         self._drop_lost()
-        if self._loop.unreported and not self._buffer.unadmitted:
-            self._read_redeliveries()
         now = clock.source.monotonic()
+        if self._loop.unreported and not self._buffer.unadmitted and now >= self._pause.until:
+            self._read_redeliveries()
         while now >= self._pause.until and source.feed.failure is None:
             if queues.has_ready(now):
                 if (call := self._start(queues.take())) is not None:
