@@ -80,7 +80,7 @@ class Service:
         database: A SQLite file; PostgreSQL, as a URL or a pool of psycopg or asyncpg; or an ORM on
             either: SQLAlchemy's engine, `sessionmaker` or `scoped_session`, Flask-SQLAlchemy's
             `db`, or `django.db.connection`. All replicas of a service share one database. Each
-            other service needs its own.
+            other service needs its own database or PostgreSQL schema.
         identity: The `Identity` of `name`, or its directory. By default it is found by `name`, as
             in `connect`.
         url: The broker's address. The default is `$CIPHERMQ_URL`, else the identity's URL.

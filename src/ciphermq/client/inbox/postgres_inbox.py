@@ -154,8 +154,8 @@ class PostgresInbox(RemoteInbox):
             AlreadyDone: All of `work` was done before. The block doesn't run, and the messages are
                 acked.
             PartlyDone: `work` mixes unfinished messages with a `Message` that is already done, or
-                contains the same `Message` twice. The block doesn't run, since it would repeat that
-                message's effect. The messages that were done before are acked.
+                has two deliveries of one `Message`. The block doesn't run, since it would repeat
+                that message's effect. The messages that were done before are acked.
             InboxError: The database is down, or a table or a privilege is missing. If the
                 connection was lost during the commit, the message's next delivery shows whether the
                 commit succeeded.

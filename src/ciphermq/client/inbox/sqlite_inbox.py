@@ -176,8 +176,8 @@ class Inbox(InboxBase):
             AlreadyDone: All of `work` was done before, for example by a receiver that shares this
                 Inbox. The block doesn't run, and the messages are acked.
             PartlyDone: `work` mixes unfinished messages with a `Message` that is already done, or
-                contains the same `Message` twice. The block doesn't run, since it would repeat that
-                message's effect. The messages that were done before are acked.
+                has two deliveries of one `Message`. The block doesn't run, since it would repeat
+                that message's effect. The messages that were done before are acked.
             BatchTooOld: A message is too old to be checked for duplicates, so the block doesn't
                 run.
             InboxError: The Inbox can't be written.
