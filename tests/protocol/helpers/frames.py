@@ -13,6 +13,7 @@ from ciphermq._common.audit.entries import TrailHead
 from ciphermq.protocol.cmq2.frames import ConfirmKind, Frame, FrameType, Hello, MessageRoute
 from ciphermq.protocol.cmq2.machine import Cmq2Machine
 from ciphermq.protocol.cmq2.rules import RULES, Role
+from ciphermq.protocol.retry_policy import WaitsFor
 
 u8, u16, u32, u64 = (st.integers(0, 2**bits - 1) for bits in (8, 16, 32, 64))
 texts = st.text(st.characters(exclude_categories=["Cs"]), max_size=40)
@@ -38,6 +39,7 @@ _MEMBERS: dict[Any, st.SearchStrategy[Any]] = {
     Any: plain,
     bytes | bytearray | memoryview: st.binary(max_size=300),
     ConfirmKind: st.sampled_from(ConfirmKind),
+    WaitsFor: st.sampled_from(typing.get_args(WaitsFor)),
     MessageRoute | None: st.none() | st.just(MessageRoute("orders", "eu", ("bob",), 3)),
     TrailHead | None: st.none() | st.just(TrailHead("0" * 32, 1, "f" * 64)),
 }
