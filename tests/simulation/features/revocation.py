@@ -46,7 +46,7 @@ _INBOX_STAYS: Final = excuse(
 _NEVER_SENT: Final = excuse(
     a_confirmed_message_is_not_lost,
     "docs/security/identities.md",
-    "The broker refuses its new connections",
+    "The broker refuses the client's new connections",
 )
 
 
