@@ -43,6 +43,7 @@ class InboxReceiver(Application):
         self._work_time = self.choices.choice((0, 0.002, 0.05))
         self._last_active = 0.0
         self._working = 0
+        self._is_connecting = False
         self._deliveries: Counter[tuple[str, str]] = Counter()
         """By queue and id, for the messages that have had no effect yet."""
 
@@ -51,6 +52,11 @@ class InboxReceiver(Application):
         if self.settings.store_payloads:
             backoff = NACK_BACKOFF_INITIAL * 2 ** (max(self._deliveries.values(), default=0) - 1)
             quiet = max(_QUIET, 1 + min(backoff, NACK_BACKOFF_MAX))
+            if self._is_connecting:
+                # The Inbox's stored messages are handled only once the client has connected, and
+                # an attempt to reach a crashed machine ends only with its timeout.
+                link = self.settings.link
+                quiet += link.connect_timeout + link.handshake_timeout
         if self._working or self.world.scheduler.now - self._last_active < quiet:
             return f"{self.name} is still working, or keeps restarting"
         return None
@@ -63,7 +69,9 @@ class InboxReceiver(Application):
         self.reset()
         path = self.world.directory / f"{self.identity}.inbox"
         with ciphermq.Inbox(path, store_payloads=self.settings.store_payloads) as self.inbox:
+            self._is_connecting = True
             async with self.with_features() as client:
+                self._is_connecting, self._last_active = False, self.world.scheduler.now
                 await self.consume(client, self.identity)
 
     async def consume(
