@@ -26,7 +26,7 @@ def test_open_sessions_are_served_by_python_alone() -> None:
     """Rerun some tests in pure Python. Normally they use the C modules, if those are compiled."""
     selection = ["-k", "slow or lost or same_language", SESSIONS, __file__]
     done = subprocess.run(
-        [sys.executable, "-m", "pytest", "-q", "-rP", "-n", "0", *selection],
+        [sys.executable, "-m", "pytest", "-q", "-rP", "--show-capture=all", "-n", "0", *selection],
         cwd=SESSIONS.parents[2],
         env=os.environ | {"CIPHERMQ_PURE_PYTHON": "1"},
         capture_output=True,
