@@ -20,7 +20,9 @@ import pika
 
 from ciphermq.proxy.migration import main
 from ciphermq.proxy.migration.arguments import SOURCE_VARIABLE, TARGET_VARIABLE
+from ciphermq.proxy.migration.aside import KEPT, LEFT
 from ciphermq.proxy.migration.main import DONE
+from ciphermq.proxy.migration.moved_queue import ASIDE, temporary_name
 from support.rabbit.proxy import Proxy
 from support.rabbit.rabbitmq import Node, Vhost
 from support.released import environment
@@ -54,6 +56,10 @@ class Site:
         for node in (self.blue.node, self.green.node):
             node.api("DELETE", f"users/{self.user}")
             node.api("DELETE", f"vhosts/{self.blue.quoted}")
+            # A stopped move keeps its temporary vhosts, and later tests check that a node has none.
+            for prefix in (ASIDE, KEPT, LEFT):
+                temporary = Vhost(node, temporary_name(prefix, self.vhost))
+                node.api("DELETE", f"vhosts/{temporary.quoted}")
 
     @property
     def url(self) -> str:
