@@ -15,6 +15,7 @@ from types import UnionType
 from typing import Any, Final, Protocol, TypeVar, cast
 
 from ciphermq._common import limits
+from ciphermq._common.background import restarting
 from ciphermq._common.clock import RemoteClock, now_ms
 from ciphermq._common.escaping import printable
 from ciphermq._common.telemetry import get_logger
@@ -240,7 +241,9 @@ class BrokerConnection:
         number = self._send_request(kind, members)
         try:
             async with asyncio.timeout(self._timeout) as timeout:
-                extending = asyncio.create_task(self._extend_on_progress(timeout, remaining))
+                extending = asyncio.create_task(
+                    restarting(self._extend_on_progress, timeout, remaining)
+                )
                 try:
                     return await self._requests[number]
                 finally:
