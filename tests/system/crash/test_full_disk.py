@@ -12,7 +12,7 @@ import pytest
 
 from ciphermq import sync
 from ciphermq._common.limits import MIB
-from ciphermq.errors import NoSpace
+from ciphermq.errors import NoSpace, WaitTimeout
 from ciphermq.testing.processes import CommandProcess, Place, free_port
 from support.machine.small_disk import small_disk
 from support.queues.deployment import make_deployment
@@ -55,7 +55,14 @@ class SmallBroker:
         with contextlib.suppress(NoSpace), self.connect("alice") as alice:
             sender = alice.sender(receiver, timeout=2)
             while sent < most:
-                sender.send(MESSAGE)
+                try:
+                    sender.send(MESSAGE)
+                except WaitTimeout as error:
+                    # If the time runs out while a retry is on its way, the client can't know that
+                    # this retry is refused too. Its error then only quotes the last refusal.
+                    if "no space left" not in str(error):
+                        raise
+                    break
                 sent += 1
         return sent
 
