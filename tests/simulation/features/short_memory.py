@@ -109,7 +109,9 @@ class ShortMemory(Services):
         with suppress(sqlite3.OperationalError):  # the first prune may create the tables
             newest_ms = max(self._entry_times(), default=0)
         await _prune(*arguments)
-        self._prunes.append((now_ms(), newest_ms))
+        # If billing's clock is behind, the newest entries seem to be from the future. The Inbox
+        # leaves those to a later prune, so that a wrong clock can't make it forget too much.
+        self._prunes.append((now_ms(), min(newest_ms, now_ms())))
 
     def _overdue_entries(self) -> int:
         """Count the entries that a prune has seen `remember` ago. The Inbox notes one prune for
