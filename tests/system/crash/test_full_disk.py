@@ -59,10 +59,10 @@ class SmallBroker:
                     sender.send(MESSAGE)
                 except WaitTimeout as error:
                     # If the time runs out while a retry is on its way, the client can't know that
-                    # this retry is refused too. Its error then only quotes the last refusal.
+                    # this retry is refused too. Send again, until the client raises `NoSpace`.
                     if "no space left" not in str(error):
                         raise
-                    break
+                    continue
                 sent += 1
         return sent
 
