@@ -62,7 +62,9 @@ def test_a_rejected_messages_copies_cause_no_call(
     assert (len(calls), invoices(service)) == (attempts, [])
     reasons = Counter(each for each, _ in dead_letters(broker))
     # A handler without a key keeps only a copy that was sent after the rejection.
-    assert reasons.pop("rejected-before", 0) >= (2 if "key" in options else 0)
+    further_copies = reasons.pop("rejected-before", 0)
+    if "key" in options:
+        assert further_copies >= 2
     assert reasons == {reason: 1}
 
 
