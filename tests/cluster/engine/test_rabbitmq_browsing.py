@@ -130,7 +130,7 @@ async def test_a_redrive_with_a_count_does_not_wait_for_each_confirmation(first,
 
 
 async def test_the_count_of_dead_letters_falls_during_a_redrive(first, monkeypatch):
-    """A client waits for a long redrive only while that count changes."""
+    """A client waits for a long redrive only while that count falls."""
     dead = await fill_dead(first, 70)
     remove = QueueScan.remove
 
