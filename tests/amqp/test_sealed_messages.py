@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import shutil
 import time
 from datetime import UTC, datetime
@@ -28,6 +27,7 @@ from ciphermq.errors import (
     UnknownReceiver,
     UsageError,
 )
+from support.hookless_fork import each_fork, in_child
 from support.rabbit.sealed_amqp import Company
 
 PROPERTIES = {
@@ -169,18 +169,25 @@ def test_former_receivers_cannot_write_later_messages(
         company.opener().open(body)
 
 
-def test_a_forked_child_has_keys_of_its_own(company: Company) -> None:
+@each_fork
+def test_a_forked_child_has_keys_of_its_own(company: Company, fork) -> None:
     sealer = company.sealer()
-    first = sealer.seal(b"1").body
-    read, write = os.pipe()
-    if (child := os.fork()) == 0:
-        try:
-            os.write(write, b"same" if sealer.key is not None else b"none")
-        finally:
-            os._exit(0)
-    os.waitpid(child, 0)
-    assert os.read(read, 10) == b"none"
-    assert sealer.seal(b"1").body[: len(sealer.renew().head)] != first
+    bodies = [sealer.seal(b"1").body]
+    bodies += [in_child(lambda: sealer.seal(b"1").body, fork) for _ in range(2)]
+    assert len({amqp_format.head_of(body) for body in bodies}) == 3
+    assert [company.opener().open(body).body for body in bodies] == [b"1"] * 3
+    assert amqp_format.head_of(sealer.seal(b"1").body) == amqp_format.head_of(bodies[0])
+
+
+@each_fork
+def test_a_key_from_before_a_fork_refuses_to_seal(company: Company, fork) -> None:
+    key = company.sealer().renew()
+
+    def seal() -> None:
+        with pytest.raises(RuntimeError, match="fork"):
+            key.seal(key.created_ms, amqp_format.route(b"", b"orders"), b"", b"1")
+
+    in_child(seal, fork)
 
 
 def test_a_revoked_sender_is_refused(tmp_path: Path) -> None:

@@ -16,7 +16,6 @@ This module has no clock and no files: callers give it times and keys.
 from __future__ import annotations
 
 import hashlib
-import os
 import secrets
 import struct
 import threading
@@ -28,6 +27,7 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 
 from ciphermq._common import limits
+from ciphermq._common.process_mark import ProcessMark
 from ciphermq.errors import BatchError, BodyRefused, MalformedBatch, UnsupportedVersion
 
 AMQP_KEY_LIFETIME: Final = 900
@@ -107,19 +107,6 @@ class Plain(NamedTuple):
     number: bytes
 
 
-class _Forks:
-    """Counts how often the process has been forked, so that a child can detect an inherited key."""
-
-    count = 0
-
-    @classmethod
-    def add(cls) -> None:
-        cls.count += 1
-
-
-os.register_at_fork(after_in_child=_Forks.add)
-
-
 class DataKey:
     """A key that seals many messages. Threads may share it, but a forked child process can't use
     it.
@@ -129,7 +116,7 @@ class DataKey:
     both copies would then continue with the same message number.
     """
 
-    __slots__ = ("_cipher", "_forks", "_head", "_lock", "_next", "created_ms", "key_id")
+    __slots__ = ("_cipher", "_head", "_lock", "_next", "_owner", "created_ms", "key_id")
 
     def __init__(
         self, key_batch: bytes, session_key: bytes, created_ms: int, *, signed: bool = False
@@ -139,7 +126,7 @@ class DataKey:
         self._head = _HEAD.pack(MAGIC, VERSION, flags, len(key_batch)) + key_batch
         self._lock = threading.Lock()
         self._next = 0
-        self._forks = _Forks.count
+        self._owner = ProcessMark()
         self.created_ms = created_ms
 
     @property
@@ -156,20 +143,20 @@ class DataKey:
         return (
             self._next < AMQP_KEY_MESSAGES
             and 0 <= now_ms - self.created_ms < AMQP_KEY_LIFETIME * 1000
-            and self._forks == _Forks.count
+            and not self._owner.is_inherited()
         )
 
     def seal(self, now_ms: int, route: bytes, properties: bytes, content: bytes) -> bytes:
         """Encrypt a message, and return the sealed body without a signature. `route` holds the
         exchange and the routing key as two short strings.
         """
-        with self._lock:
-            number = self._next
-            self._next = number + 1
-        if self._forks != _Forks.count:
+        if self._owner.is_inherited():
             # This key was made before a fork. If parent and child both used it, they could encrypt
             # two messages with the same nonce, which would reveal both messages.
             raise RuntimeError("a key from before the fork can't seal")
+        with self._lock:
+            number = self._next
+            self._next = number + 1
         nonce = (now_ms & 0xFFFFFFFF).to_bytes(4, "big") + number.to_bytes(8, "big")
         plaintext = b"".join(
             (now_ms.to_bytes(8, "big"), route, len(properties).to_bytes(4, "big"), properties,
