@@ -18,23 +18,7 @@ from types import ModuleType
 
 import pytest
 
-INTENDED: dict[str, list[str]] = {
-    "an ORM's SQLite file keeps its journal mode, because the switch to WAL broke backups": [
-        "test_a_file_with_another_name_keeps_its_mode[mounted directory-True]",
-        "test_jobs_commit_durably_and_a_deferred_key_fails_only_its_own[*]",
-    ],
-    "an Outbox in SQLite imports the internal `attempt_rows`, which needs no PostgreSQL": [
-        "test_a_program_without_postgresql_imports_none_of_it",
-    ],
-    "without a handler's key, copies from before a rejection leave no further dead letter": [
-        "test_any_one_dead_letter_can_be_redriven[*-unkeyed]",
-        "test_its_copies_are_dead_letters_without_a_call[raises]",
-        "test_its_copies_are_dead_letters_without_a_call[nacks]",
-        "test_its_copies_are_dead_letters_without_a_call[rejects]",
-        "test_its_copies_are_dead_letters_without_a_call[too-large]",
-        "test_replicas_reject_each_copy_and_their_redrive_has_one_effect",
-    ],
-}
+INTENDED: dict[str, list[str]] = {}
 """By reason, the names of tests, with their file if another test has the same name. `*` stands for
 any text. A release empties this list."""
 

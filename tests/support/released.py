@@ -25,7 +25,17 @@ RELEASE_B3 = "7b3e1344"
 RELEASE_B4 = "1db0860c"
 RELEASE_B5 = "c6398302"
 RELEASE_B6 = "4e128eeb"
-RELEASES = (RELEASED, RELEASE_B1, RELEASE_B2, RELEASE_B3, RELEASE_B4, RELEASE_B5, RELEASE_B6)
+RELEASE_B7 = "ddd70f38"
+RELEASES = (
+    RELEASED,
+    RELEASE_B1,
+    RELEASE_B2,
+    RELEASE_B3,
+    RELEASE_B4,
+    RELEASE_B5,
+    RELEASE_B6,
+    RELEASE_B7,
+)
 TODAY = Path(__file__).resolve().parents[2] / "src"
 
 
@@ -103,6 +113,12 @@ def release_b5(tmp_path_factory: pytest.TempPathFactory) -> Path:
 def release_b6(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """2.0.0b6."""
     return source_of(RELEASE_B6, tmp_path_factory)
+
+
+@pytest.fixture(scope="session")
+def release_b7(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """2.0.0b7."""
+    return source_of(RELEASE_B7, tmp_path_factory)
 
 
 @pytest.fixture(scope="session", params=RELEASES)
