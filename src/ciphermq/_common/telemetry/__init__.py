@@ -7,5 +7,6 @@ from __future__ import annotations
 
 from ciphermq._common.telemetry.counters import Counters, Histogram, Refusals
 from ciphermq._common.telemetry.logger import Logger, get_logger
+from ciphermq._common.telemetry.outage_log import OutageLog
 
-__all__ = ["Counters", "Histogram", "Logger", "Refusals", "get_logger"]
+__all__ = ["Counters", "Histogram", "Logger", "OutageLog", "Refusals", "get_logger"]
