@@ -12,6 +12,7 @@ from typing import Final
 from ciphermq import sync
 from ciphermq._common.clock import now_ms
 from ciphermq.client.database.operations import query
+from ciphermq.client.outbox import row_states
 from ciphermq.client.outbox.order import key_order
 from ciphermq.client.outbox.relay import foreign_rows
 from ciphermq.client.receiving.calls.handling import names_of
@@ -29,12 +30,12 @@ from ciphermq.testing.open_transactions import OpenTransactions
 _POLL: Final = 0.02
 
 _UNSETTLED: Final = (
-    "SELECT DISTINCT receivers, routing_key, again_ms = 0 FROM ciphermq_outbox_waiting"  # noqa: S608
+    f"SELECT DISTINCT receivers, routing_key, {row_states.IS_TO_SEND} FROM ciphermq_outbox_waiting"  # noqa: S608
     " JOIN ciphermq_outbox_route r ON r.id = route WHERE due_ms <= $1::bigint"
-    # Skip messages that wait for an earlier message with the same ordering key (`again_ms` is -2).
+    # Skip messages that wait for an earlier message with the same ordering key.
     # If that earlier message is due, this query finds it anyway. If it is not due, the waiting
     # messages can't be sent yet.
-    " AND again_ms >= -1"
+    f" AND {row_states.IS_NOT_HELD}"
     f" AND {foreign_rows.not_among(2)}"
     " UNION SELECT receivers, routing_key, 1 = 1 FROM ciphermq_outbox_sealed"
     " JOIN ciphermq_outbox_route r ON r.id = route"

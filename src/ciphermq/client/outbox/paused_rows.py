@@ -16,7 +16,7 @@ from typing import Final
 from ciphermq._common import limits
 from ciphermq.client.database.index_hints import and_among
 from ciphermq.client.database.operations import Operation, Sql, for_rows, together
-from ciphermq.client.outbox import marks
+from ciphermq.client.outbox import marks, row_states
 from ciphermq.client.outbox.resending import Receipts, backoff_ms, backoff_sql
 from ciphermq.protocol.pause_notice import PauseNotice
 
@@ -76,8 +76,8 @@ def postpone(
         wait_ms = backoff_ms(policy, max(attempts, 1))
         until_ms = min(notice.until_ms[base], signed_ms + _LONGEST_PAUSE_MS)
         earlier_ms = again_ms - wait_ms
-        # An `again_ms` of 1 means that the broker has lost the row. Below that, it isn't sent yet.
-        if route in routes and count == 1 and again_ms > 1 and until_ms > earlier_ms:
+        is_sent = again_ms > row_states.LOST
+        if route in routes and count == 1 and is_sent and until_ms > earlier_ms:
             changes.append((seq, until_ms + wait_ms))
             is_first = earlier_ms <= sent_ms
             has_backlog = signed_ms > earlier_ms + backoff_ms(policy, 1) // 2

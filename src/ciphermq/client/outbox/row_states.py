@@ -1,0 +1,51 @@
+"""The states of a row in `ciphermq_outbox_waiting`: their names, their stored values and their SQL.
+
+The column `again_ms` holds either a time or one of four special values::
+
+    again_ms   state         meaning
+    -2         held          The row waits for an earlier message with the same ordering key.
+    -1         unconfirmed   The row asks for no receipt, and its batch awaits the broker's
+                             confirmation.
+     0         to send       The relay puts the row into one of its next batches.
+     1         lost          The row has no usable copy at the broker, and its `sent_ms` is 0. The
+                             relay's next review marks it for sending.
+    a time     sent          The row awaits a receipt, and may be sent again from this time on.
+                             `sent_ms` is when it last entered its queue, or will when it is due.
+
+Relays of all releases share these values. The partial indexes of the migrations repeat
+`IS_TO_SEND` and `AWAITS_RECEIPT`, and SQLite uses such an index only for a condition that is
+written the same way.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+HELD: Final = -2
+UNCONFIRMED: Final = -1
+TO_SEND: Final = 0
+LOST: Final = 1
+
+# --- conditions ---------------------------------------------------------------------------------
+
+IS_HELD: Final = f"again_ms = {HELD}"
+IS_NOT_HELD: Final = f"again_ms >= {UNCONFIRMED}"
+IS_TO_SEND: Final = f"again_ms = {TO_SEND}"
+
+AWAITS_RECEIPT: Final = f"again_ms > {TO_SEND}"
+"""The row is sent or lost."""
+
+MAY_BE_SENT_AGAIN: Final = f"again_ms >= {TO_SEND}"
+"""The row is neither held nor unconfirmed."""
+
+HAS_NO_RESEND_TIME: Final = f"again_ms <= {LOST}"
+"""The row is in any state but sent."""
+
+# --- assignments --------------------------------------------------------------------------------
+
+SET_HELD: Final = f"again_ms = {HELD}"
+SET_TO_SEND: Final = f"again_ms = {TO_SEND}"
+SET_LOST: Final = f"sent_ms = 0, again_ms = {LOST}"
+
+SET_NEVER_SENT: Final = f"sent_ms = 0, {SET_TO_SEND}"
+"""The row is to be sent, and no longer shows when it was sent before."""
