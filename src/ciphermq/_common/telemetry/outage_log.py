@@ -8,10 +8,9 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable
-from typing import Any, Final
+from typing import Any, Final, Protocol
 
 from ciphermq._common import clock
-from ciphermq._common.telemetry.logger import Logger
 
 REMINDER: Final = 3600.0
 """Seconds without a line after which a lasting outage is logged again."""
@@ -31,6 +30,14 @@ text differs each time, or if every other attempt succeeds.
 _REASON_FIELDS: Final = ("reason", "error", "why")
 
 
+class FailureLog(Protocol):
+    """Where an `OutageLog` writes: a `Logger`, or a program's console."""
+
+    def warning(self, event: str, **fields: Any) -> None: ...
+
+    def error(self, event: str, **fields: Any) -> None: ...
+
+
 class OutageLog:
     """The log of one activity that is retried while it fails.
 
@@ -38,7 +45,7 @@ class OutageLog:
     object without a lock, because a race only repeats a line.
     """
 
-    def __init__(self, log: Logger, ended: str | None, **fields: Any) -> None:
+    def __init__(self, log: FailureLog, ended: str | None, **fields: Any) -> None:
         """Write to `log`, and add `fields` to every line.
 
         `ended` is the event for an outage's end, or None if the caller's next line tells of the
