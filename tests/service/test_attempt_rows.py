@@ -9,7 +9,6 @@ import pytest
 from ciphermq import Service
 from ciphermq.client.database.operations import query
 from ciphermq.client.outbox import jobs
-from ciphermq.client.receiving import settlements
 from ciphermq.client.receiving.settlements import DISCARD, nack, reject, release
 from ciphermq.protocol import ids
 from ciphermq.service import attempt_counts
@@ -55,10 +54,11 @@ class Rows:
         return MessageHistory("billing", message, **options)
 
     def begin(self, **options):
-        return self.run(self.history(**options).begin(60, CrashIsolation()))
+        found = self.run(self.history(**options).begin(60, CrashIsolation()))
+        return found and found.settlement
 
     def end(self, requested, *, is_late=False):
-        return self.run(self.history().end(requested, is_late=is_late))
+        return self.run(self.history().end(requested, is_late=is_late)).settlement
 
 
 @pytest.fixture
@@ -118,7 +118,7 @@ def test_the_end_of_a_call_reads_and_writes_the_released_rows(rows):
         (RUNNING, release(5), False, release(5), PAUSED),
         (RUNNING, CLOSED, False, CLOSED, DEAD),
         (RUNNING, CLOSED, True, CLOSED, {KEY: (0, 0, 1, LATE, NOW)}),
-        (CANCELLED, nack(5), False, settlements.DISCARD, CANCELLED),
+        (CANCELLED, nack(5), False, DISCARD, CANCELLED),
     ]:
         rows.put(before)
         assert (rows.end(requested, is_late=is_late), rows.get()) == (settlement, after), before

@@ -81,10 +81,12 @@ class StoredPause:
         monkeypatch.setattr(attempt_counts, "now_ms", lambda: int((10**9 + self.seconds) * 1000))
 
     def begin(self, copy=b"first"):
-        return self._database.update_history(self._history(copy).begin(60, CrashIsolation()))
+        found = self._database.update_history(self._history(copy).begin(60, CrashIsolation()))
+        return found and found.settlement
 
     def fail(self, delay=None):
-        return self._database.update_history(self._history(b"first").end(settlements.nack(delay)))
+        ending = self._history(b"first").end(settlements.nack(delay))
+        return self._database.update_history(ending).settlement
 
     def _history(self, copy):
         origin = SimpleNamespace(

@@ -116,4 +116,4 @@ def test_an_outage_in_a_further_copys_call_does_not_pass_for_its_redrive(file):
     update = Service("billing", database=file)._database.update_history
     update(history(b"first").end(settlements.reject("mine")))
     update(history(b"second").end(settlements.release()))
-    assert update(history(b"second").begin(1, CrashIsolation())) is FURTHER_COPY
+    assert update(history(b"second").begin(1, CrashIsolation())).settlement is FURTHER_COPY
