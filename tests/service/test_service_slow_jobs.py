@@ -117,7 +117,7 @@ def test_only_a_call_that_has_run_shows_that_jobs_are_fast(has_run, size):
     planner = shared_transactions.SharedTransactionPlanner(batch=16, timeout=None)
     call = HandlerCall(SimpleNamespace(headers={}), "key", contextvars.copy_context())
     if not has_run:
-        call.restart_timeout(after=math.inf)  # as while the call waits for a slot
+        call.deadline.restart(after=math.inf)  # as while the call waits for a slot
     planner.single_call_returned(call)
     assert planner.size_at(call.ended) == size
 

@@ -12,7 +12,6 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 
-from ciphermq._common import clock
 from ciphermq.client import sqlite_locks, sqlite_wal
 from ciphermq.client.receiving.calls.call import HandlerCall
 from ciphermq.service.orm.sqlite_cursors import read_ahead_beside
@@ -43,15 +42,9 @@ def wait_in_handler(raw: sqlite3.Connection) -> None:
         if sqlite_wal.is_in_wal(raw):
             return
         read_ahead_beside(raw)
-        deadline = clock.source.monotonic() + call.handler_timeout
-        # Several of the handler's threads may wait at once, which `pausing_timeout` doesn't allow.
-        call.timeout_start += call.handler_timeout
-        try:
+        with call.deadline.paused():
             sqlite_locks.keep_trying(raw, "BEGIN EXCLUSIVE", call.handler_timeout)
             raw.execute("ROLLBACK")
-        finally:
-            unused = deadline - clock.source.monotonic()
-            call.timeout_start -= unused
 
 
 def _is_in_event_loop() -> bool:

@@ -78,7 +78,7 @@ class Settler:
     def timeout_start(self, call: HandlerCall) -> float:
         """Return when the call's timeout starts, on the monotonic clock. That time may be in the
         future."""
-        return call.timeout_start
+        return call.deadline.start
 
     def longest_pause(self) -> float:
         """Return the upper limit, in seconds, for a pause of all handlers that begins now."""

@@ -108,7 +108,7 @@ class SharedCall(HandlerCall):
                 or self._loop.takes_nothing
             ):
                 return
-            self.timeout_start = now
+            self.deadline.restart()
             self.message = message
             yield message
 
@@ -143,10 +143,11 @@ class SharedTransactionPlanner:
         """Note a call that had its own transaction. If the call was fast, let the next calls share
         a transaction.
         """
-        if call.timeout_start > call.ended:
+        start = call.deadline.start
+        if start > call.ended:
             # The call never started: its message was requeued for another consumer while it waited.
             return
-        took = call.ended - call.timeout_start
+        took = call.ended - start
         # `took` includes the call's own commit, which a shared transaction would save. So if the
         # call was only somewhat slow, we still try a shared transaction now and then.
         may_retry = took < _SLOW_CALL and call.ended > self._retry_at
