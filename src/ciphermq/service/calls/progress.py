@@ -73,7 +73,7 @@ class ProgressReports:
     def _report_running(self, now: float, slots: int) -> None:
         calls = [each for each in self._calls.snapshot() if each.is_working]
         self._running = {
-            call: self._running.get(call, min(call.timeout_start, now) + SERVICE_SLOW_CALL)
+            call: self._running.get(call, min(call.deadline.start, now) + SERVICE_SLOW_CALL)
             for call in calls
         }
         gaps = self._gaps

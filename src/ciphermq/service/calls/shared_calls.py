@@ -51,7 +51,7 @@ class SharedTransactionCaller(HandlerCaller):
             for message in self._messages(call, transaction, handled, is_async=False):
                 copy_context().run(self._call_member, transaction, message)
         for message in handled:
-            call.restart_timeout()  # each message's replies have a timeout of their own
+            call.deadline.restart()  # each message's replies have a timeout of their own
             message.send_replies(settlements.ACK)
         return settlements.ACK
 
@@ -66,7 +66,7 @@ class SharedTransactionCaller(HandlerCaller):
                         member = self._call_member_async(transaction, message)
                         await in_context(call, copy_context(), member)
         for message in handled:
-            call.restart_timeout()  # each message's replies have a timeout of their own
+            call.deadline.restart()  # each message's replies have a timeout of their own
             await message.send_replies_async(settlements.ACK)
         return settlements.ACK
 
