@@ -18,6 +18,7 @@ from ciphermq.crypto.pki import names
 from ciphermq.errors import ConfigError, IdentityError
 from ciphermq.protocol.v1_format import PayloadCipher, SessionSeal
 from ciphermq.v1.client.connection import V1ClientConnection
+from ciphermq.v1.client.server_names import ServerNames
 from ciphermq.v1.client_settings import BindingPart, ClientFile, Generation
 from ciphermq.v1.message import Dialect
 from ciphermq.v1.protocol import messages
@@ -48,7 +49,7 @@ class V1Peer:
     """The client id: the CN of its certificate."""
     context: ssl.SSLContext
     """The TLS context that was built from the files when the program started."""
-    server_name: str
+    server_names: ServerNames
     read_context: Callable[[], ssl.SSLContext]
     """A function that builds a new TLS context from the current files."""
 
@@ -68,14 +69,19 @@ class V1Peer:
             only_1_2=tls.protocol == "PROTOCOL_TLSv1_2",
         )
         # A 1.5 sender expects the server's certificate to name the address that it connects to. All
-        # other clients expect "localhost".
-        named = file.server_address if file.generation is Generation.V1_5 else LOCALHOST
+        # other clients of 1.x expect "localhost", so their files accept that name too.
+        if not tls.check_hostname:
+            server_names = ServerNames(LOCALHOST)
+        elif file.generation is Generation.V1_5:
+            server_names = ServerNames(file.server_address)
+        else:
+            server_names = ServerNames(file.server_address, LOCALHOST)
         return cls(
             file.server_address,
             file.server_port,
             _client_id(tls.client_cert_path),
             read_context(),
-            named if tls.check_hostname else LOCALHOST,
+            server_names,
             read_context,
         )
 
@@ -85,9 +91,7 @@ class V1Peer:
         Raises the errors of `V1ClientConnection.open`.
         """
         where, context = (self.host, self.port), await in_thread(self._newest)
-        return await V1ClientConnection.open(
-            where, context, server_name=self.server_name, limit=limit
-        )
+        return await self.server_names.connect(where, context, limit)
 
     def _newest(self) -> ssl.SSLContext:
         try:
