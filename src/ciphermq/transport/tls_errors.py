@@ -152,10 +152,15 @@ def is_own_revocation(error: Exception) -> bool:
     return str(error).endswith(_ALERTS["CERTIFICATE_REVOKED"])
 
 
+def is_name_mismatch(error: BaseException | None) -> bool:
+    """Return whether `error`, from the module `ssl`, says that a certificate has another name."""
+    return isinstance(error, ssl.SSLCertVerificationError) and error.verify_code in _NAME_MISMATCH
+
+
 def _sentence(error: BaseException, peer: Role) -> str:
     who = f"the {peer.value}"
     if isinstance(error, ssl.SSLCertVerificationError):
-        if error.verify_code in _NAME_MISMATCH:
+        if is_name_mismatch(error):
             return f"{who}'s certificate is for another name: {error.verify_message}"
         found = _CHECKS.get(error.verify_code)
         return f"{who}'s {found}" if found else f"{who}'s certificate: {error.verify_message}"
