@@ -12,7 +12,7 @@ from typing import Final
 
 from ciphermq._common.telemetry import get_logger
 from ciphermq.errors import ConfigError
-from ciphermq.transport import address, sockets
+from ciphermq.transport import address, sockets, tcp_keepalive
 from ciphermq.transport.acceptor import ConnectionAcceptor, StartSession
 from ciphermq.transport.address import HostPort
 from ciphermq.transport.handshakes import PendingHandshakes
@@ -20,19 +20,6 @@ from ciphermq.transport.options import LinkOptions
 from ciphermq.transport.tls_connection import TlsConnection
 
 __all__ = ["ConnectionAcceptor", "StartSession", "TcpListener"]
-
-KEEPALIVE_IDLE: Final = 30  # limit
-"""How long a client's connection is idle before the server's TCP sends a keepalive. The 1.x
-protocol has no heartbeat, so only keepalives reveal a dead client, whose unacked messages must be
-requeued.
-"""
-
-KEEPALIVE_INTERVAL: Final = 10  # limit
-"""The time between two TCP keepalives."""
-
-KEEPALIVE_COUNT: Final = 3  # limit
-"""How many TCP keepalives may go unanswered before the connection counts as lost."""
-
 
 _MAX_ACCEPTS: Final = 64
 _ACCEPT_PAUSE: Final = 1.0
@@ -133,7 +120,7 @@ class TcpListener:
         # connection.
         with suppress(OSError):
             sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-            _keep_alive(sock)
+        tcp_keepalive.enable(sock)
         self._handshakes.add(sock, peer)
 
     def _pause(self, error: OSError) -> None:
@@ -157,18 +144,6 @@ class TcpListener:
         # Try to accept once even if no peer is waiting any more. That clears `accept_failure`,
         # which would otherwise go on reporting that the server can't accept connections.
         self._accept()
-
-
-def _keep_alive(sock: socket.socket) -> None:
-    """Switch on TCP keepalives, so that the kernel detects peers that vanish without closing."""
-    sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-    for name, value in (
-        ("TCP_KEEPIDLE", KEEPALIVE_IDLE),
-        ("TCP_KEEPINTVL", KEEPALIVE_INTERVAL),
-        ("TCP_KEEPCNT", KEEPALIVE_COUNT),
-    ):
-        if hasattr(socket, name):  # some systems can't set these options for each socket
-            sock.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)
 
 
 def _cannot_listen(where: HostPort, error: OSError) -> str:

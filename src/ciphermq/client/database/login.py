@@ -18,7 +18,7 @@ from typing import Any, Final, NamedTuple
 import asyncpg
 
 from ciphermq._common import forking, key_service, threads
-from ciphermq.client.database import engines, failures
+from ciphermq.client.database import engines, failures, settings
 from ciphermq.client.database.address import DatabaseAddress, host_text
 from ciphermq.client.database.operations import Operation, Rows, Sql, perform, perform_async
 from ciphermq.client.database.private_attributes import asyncpg_socket
@@ -174,7 +174,9 @@ class DatabaseLogin:
         )
         try:
             if not connection.is_closed():
-                forking.keep_descriptor_from_children(asyncpg_socket(connection).fileno())
+                sock = asyncpg_socket(connection)
+                forking.keep_descriptor_from_children(sock.fileno())
+                settings.keep_alive(sock, attempt.address.settings)
             encoding = connection.get_settings().client_encoding
             accepting = self._accept(host, attempt, tables, connection.get_server_pid(), encoding)
             session = await perform_async(accepting, partial(_fetch_asyncpg, connection))
@@ -197,6 +199,7 @@ class DatabaseLogin:
             "connect_timeout": int(DATABASE_CONNECT),
             "application_name": "ciphermq",
             "password": self._password,
+            **{name: value for name, value in settings.KEEPALIVES.items() if value},
         }
         one_host = {"host": host[0], "port": host[1], "hostaddr": "", "target_session_attrs": "any"}
         override = self._encoding
@@ -223,7 +226,7 @@ class DatabaseLogin:
         check = SessionCheck(attempt.address, tables, self._warned)
         check.encoding(encoding)
         (row,) = yield Sql(_ABOUT_SESSION)
-        read_only, real_pid, server, level, role, path, user, server_encoding, settings = row
+        read_only, real_pid, server, level, role, path, user, server_encoding, restoring = row
         if read_only:
             raise asyncpg.ReadOnlySQLTransactionError("it is a standby, or read-only")
         # A pooler tells its client a made-up process id, so a mismatch reveals the pooler.
@@ -240,7 +243,7 @@ class DatabaseLogin:
             is_serialisable=level == "serializable",
             local=local,
             inherits_options=address.inherits_options,
-            poolers_settings=list(settings) if pid != real_pid else [],
+            poolers_settings=list(restoring) if pid != real_pid else [],
             dropped_schema=dropped_schema,
         )
 

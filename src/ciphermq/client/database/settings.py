@@ -5,12 +5,15 @@ A setting that chooses the server, the role, the schema or the protection is nev
 
 from __future__ import annotations
 
+import socket
 import ssl
 from collections.abc import Mapping
+from contextlib import suppress
 from difflib import get_close_matches
 from typing import Final
 
 from ciphermq.errors import UsageError
+from ciphermq.transport import tcp_keepalive
 
 FOR_ASYNCPG: Final = frozenset(
     {
@@ -22,12 +25,23 @@ FOR_ASYNCPG: Final = frozenset(
 """Settings that asyncpg takes in a URL."""
 
 _APPLIED: Final = FOR_ASYNCPG | {"assume_role", "host", "hostaddr", "port", "service"}
+KEEPALIVES: Final[Mapping[str, int]] = {
+    "keepalives": 1,
+    "keepalives_idle": tcp_keepalive.KEEPALIVE_IDLE,
+    "keepalives_interval": tcp_keepalive.KEEPALIVE_INTERVAL,
+    "keepalives_count": tcp_keepalive.KEEPALIVE_COUNT,
+    "tcp_user_timeout": 0,
+}
+"""libpq's settings that detect a dead server, with our defaults. Without them libpq notices after
+two hours, and asyncpg never. There is no `tcp_user_timeout` by default, because it also ends a
+connection whose server reads nothing while it waits for a lock.
+"""
+
 _IGNORED: Final = frozenset(
     {
         # libpq's
-        "client_encoding", "connect_timeout", "fallback_application_name", "keepalives",
-        "keepalives_count", "keepalives_idle", "keepalives_interval", "load_balance_hosts",
-        "max_protocol_version", "sslcompression", "sslkeylogfile", "tcp_user_timeout",
+        "client_encoding", "connect_timeout", "fallback_application_name", "load_balance_hosts",
+        "max_protocol_version", "sslcompression", "sslkeylogfile",
         # psycopg's and Django's
         "autocommit", "connection_factory", "context", "cursor_factory", "isolation_level", "pool",
         "prepare_threshold", "row_factory", "server_side_binding",
@@ -58,6 +72,8 @@ _ALREADY_SATISFIED: Final[Mapping[str, tuple[str, ...]]] = {
 because they require nothing that the connection doesn't already do.
 """
 
+_MAX_SOCKET_OPTION: Final = 2**31 - 1
+
 _UNSUPPORTED: Final = ("dsn", "oauth_issuer", "replication", "scram_client_key", "servicefile")
 
 _VERIFIED: Final = "sslmode=verify-full with sslrootcert=system, or with your CA's file"
@@ -85,6 +101,7 @@ def check(name: str, value: str, source: str) -> None:
     if (
         not value
         or name in _APPLIED
+        or name in KEEPALIVES
         or name in _IGNORED
         or value in _ALREADY_SATISFIED.get(name, ())
     ):
@@ -101,6 +118,22 @@ def check(name: str, value: str, source: str) -> None:
         f"CipherMQ's own connection to PostgreSQL can't apply "
         f"{repr(name) if known else 'a setting'} of {source}: {_REMEDIES.get(name, remedy)}"
     )
+
+
+def keep_alive(sock: socket.socket, settings: Mapping[str, str]) -> None:
+    """Apply the `KEEPALIVES` among a connection's `settings` to asyncpg's socket, as libpq does."""
+    values = dict(KEEPALIVES)
+    for name in KEEPALIVES.keys() & settings.keys():
+        with suppress(ValueError):  # asyncpg has always connected in spite of a malformed value
+            values[name] = min(int(settings[name]), _MAX_SOCKET_OPTION)
+    if values["keepalives"]:
+        tcp_keepalive.enable(
+            sock,
+            idle=max(0, values["keepalives_idle"]),
+            interval=max(0, values["keepalives_interval"]),
+            count=max(0, values["keepalives_count"]),
+        )
+        tcp_keepalive.limit_retransmissions(sock, max(0, values["tcp_user_timeout"]) / 1000)
 
 
 def translate(settings: dict[str, str]) -> None:

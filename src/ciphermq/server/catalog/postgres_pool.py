@@ -21,7 +21,7 @@ from weakref import WeakSet
 
 import asyncpg
 
-from ciphermq._common.telemetry import get_logger
+from ciphermq._common.telemetry import OutageLog, get_logger
 from ciphermq.crypto.keystore import formats
 from ciphermq.crypto.pki.tls import client_context
 from ciphermq.errors import CatalogError, KeyServiceFailed
@@ -34,6 +34,7 @@ from ciphermq.server.catalog.postgres_primary import (
 from ciphermq.server.settings import DatabaseSection
 from ciphermq.server.settings.catalog import format_host
 from ciphermq.server.settings.values import Address
+from ciphermq.transport import tcp_keepalive
 
 DATABASE_TIMEOUT: Final = 10.0
 """Seconds after which one statement, or one attempt to connect, times out."""
@@ -64,6 +65,11 @@ _SESSION: Final = {
     "jit": "off",
     # Set this regardless of the database's default, because a confirmed write must survive a crash.
     "synchronous_commit": "on",
+    # If this server's machine fails inside a transaction, the transaction's locks hold up other
+    # servers, and this one after its restart. By default PostgreSQL notices after two hours.
+    "tcp_keepalives_idle": str(tcp_keepalive.KEEPALIVE_IDLE),
+    "tcp_keepalives_interval": str(tcp_keepalive.KEEPALIVE_INTERVAL),
+    "tcp_keepalives_count": str(tcp_keepalive.KEEPALIVE_COUNT),
 }
 _SET_LOCAL: Final = "".join(f"SET LOCAL {name} = {value};" for name, value in _SESSION.items())
 _NAME: Final = {"application_name": "ciphermq"}
@@ -82,6 +88,7 @@ class PostgresPool:
         self._database = database
         self._password = database.secret()
         self._next_fetch = 0.0
+        self._password_outage = OutageLog(_log, "the database's password can be fetched again")
         self._pool: asyncpg.Pool | None = None
         self._poolers: dict[Address, bool] = {}
         """Whether each host is a pooler such as PgBouncer, as the first connection has shown."""
@@ -219,7 +226,11 @@ class PostgresPool:
         try:
             self._password = self._database.secret()
         except KeyServiceFailed as error:
-            _log.error("the database's password can't be fetched", reason=str(error))
+            self._password_outage.error(
+                "the database's password can't be fetched", reason=str(error)
+            )
+        else:
+            self._password_outage.end()
 
     async def _log_in(self, host: Address) -> Connection:
         database = self._database

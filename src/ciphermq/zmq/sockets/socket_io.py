@@ -20,6 +20,7 @@ from typing import Any, Final
 import zmq
 from ciphermq._common import limits
 from ciphermq._common.malloc import keep_freed_memory
+from ciphermq.transport import tcp_keepalive
 from ciphermq.zmq.protocol import limits as zmq_limits
 from ciphermq.zmq.protocol.dealer import DealerMachine
 from ciphermq.zmq.protocol.packet import TOKEN_SIZE, Buffer
@@ -188,6 +189,16 @@ def configure(sock: zmq.Socket[bytes]) -> None:
     # Limit a frame's size, or a peer could make ZeroMQ allocate any amount of memory just by
     # announcing a large frame.
     sock.maxmsgsize = zmq_limits.MAX_ZMQ_FRAME
+    # A session's keep-alives end the session, but ZeroMQ would keep the TCP connection to a dead
+    # peer for ever. The options are inherited from the application's context if that has set them.
+    for option, value in (
+        (zmq.TCP_KEEPALIVE, 1),
+        (zmq.TCP_KEEPALIVE_IDLE, tcp_keepalive.KEEPALIVE_IDLE),
+        (zmq.TCP_KEEPALIVE_INTVL, tcp_keepalive.KEEPALIVE_INTERVAL),
+        (zmq.TCP_KEEPALIVE_CNT, tcp_keepalive.KEEPALIVE_COUNT),
+    ):
+        if sock.get(option) == -1:
+            sock.set(option, value)
     if sock.type == zmq.ROUTER:
         # Make a send fail if the peer is gone or slow. By default, ZeroMQ silently drops the
         # message.
