@@ -4,14 +4,21 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from typing import Any, TypeVar
+from typing import Any, Final, TypeVar
 
-from ciphermq._common.telemetry import get_logger
+from ciphermq._common.telemetry import OutageLog, get_logger
 from ciphermq.errors import CatalogError, InternalError, JournalFailed, Refused, Unavailable
 
 T = TypeVar("T")
 
+CATALOG_UNAVAILABLE: Final = "the broker can't use its catalog for this; its log has the reason"
+"""What a client is told when the catalog fails. The 1.x protocol has no error codes, so
+`ciphermq receiver` recognises an outage by this text, which all releases send.
+"""
+
 _log = get_logger("server")
+_catalog_failures = OutageLog(_log, None)
+"""Clients repeat a request for as long as the catalog fails. The catalog itself logs the end."""
 
 
 def when_done(outcome: Awaitable[T], then: Callable[[asyncio.Future[T]], None]) -> None:
@@ -35,8 +42,8 @@ def to_refusal(error: BaseException, client: str) -> Refused:
     if isinstance(error, CatalogError):
         # The error's text may contain the database's address and user name, which clients must not
         # learn. So log the text, and send the client a general message.
-        _log.error("a request failed", client=client, reason=str(error))
-        return Unavailable("the broker can't use its catalog for this; its log has the reason")
+        _catalog_failures.error("a request failed", client=client, reason=str(error))
+        return Unavailable(CATALOG_UNAVAILABLE)
     _log.error("a request failed", client=client, exc_info=error)
     return InternalError("the broker failed unexpectedly; its log has the reason")
 

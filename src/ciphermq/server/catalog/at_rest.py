@@ -46,6 +46,12 @@ _KEY_SIZE: Final = 32
 _KEY_TEXT: Final = re.compile(r"\s*([0-9a-fA-F]{64})\s*", re.ASCII)
 
 
+class UndecryptableKey(CatalogError):
+    """The catalog has a client's key, but that key can't be decrypted."""
+
+    code = CatalogError.code
+
+
 class AtRestKey:
     """The key that encrypts the catalog's key records at rest. It is never printed."""
 
@@ -158,7 +164,7 @@ class AtRestKey:
         try:
             return self._cipher.decrypt(sealed[:_NONCE_SIZE], sealed[_NONCE_SIZE:], associated)
         except (InvalidTag, ValueError):
-            raise CatalogError(
+            raise UndecryptableKey(
                 f"the stored key record of {client!r} can't be decrypted: the catalog was changed "
                 "by something other than this server; have the client register its key again"
             ) from None

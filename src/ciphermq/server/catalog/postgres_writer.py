@@ -20,7 +20,7 @@ import asyncpg
 import msgspec
 
 from ciphermq._common import clock, limits
-from ciphermq._common.telemetry import Counters, get_logger
+from ciphermq._common.telemetry import Counters, OutageLog, get_logger
 from ciphermq.server.catalog import postgres_schema as schema
 from ciphermq.server.catalog.pending import PendingMetadata, PendingRows
 from ciphermq.server.catalog.postgres_pool import DATABASE_TIMEOUT, PostgresPool
@@ -94,6 +94,7 @@ class MetadataWriter:
         self._now_ms = now_ms
         self._retention_clock = retention_clock
         self._messages = messages
+        self._prune_outage = OutageLog(_log, "old metadata is deleted again")
         self._name = secrets.token_bytes(_WRITER_SIZE)
         self._number = 0
         self._attempted = False
@@ -249,7 +250,10 @@ class MetadataWriter:
                 status = await connection.execute(schema.PRUNE, before, _PRUNE_ROWS)
                 pruned = int(status.rpartition(" ")[2])
         except FAILURES as error:
-            _log.warning("old metadata can't be deleted", why=self._pool.explain(error))
+            why = self._pool.explain(error)
+            self._prune_outage.warning("old metadata can't be deleted", why=why)
+        else:
+            self._prune_outage.end()
         self.counters.add("metadata_rows_pruned", pruned)
         if pruned < _PRUNE_ROWS:
             self._next_prune = now + limits.METADATA_PRUNE
