@@ -3,7 +3,7 @@
 Each day has its own key, which is derived from a secret seed (`ciphermq.crypto.keystore.seeds`).
 Only the seeds are stored. This machine's clock chooses the current key. That choice changes nothing
 on disk, so a wrong clock can't lose a key. Only `delete_before` deletes keys, and
-`ciphermq.client.rotation.retention` decides when.
+`ciphermq.client.rotation` decides when.
 
 The first seed is derived from the key that the identity had when it got its schedule. So existing
 copies of the identity need only the new setting, and no new secret.
@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from ciphermq._common import clock, disk, limits
-from ciphermq._common.telemetry import get_logger
+from ciphermq._common.telemetry import OutageLog, get_logger
 from ciphermq.client.identity import files, sealing_keys
 from ciphermq.client.identity.directory import STATE_VARIABLE, IdentityDirectory
 from ciphermq.client.identity.files import RotationSettings
@@ -97,6 +97,7 @@ class ScheduledKeys(SealingKeys):
         """For each group that this identity owns, whether the group's last key change had to keep
         former keys that were due for deletion.
         """
+        self._outage = OutageLog(_log, "the sealing key is rotated again")
         self._seeds: Seeds
         self._derived: dict[KeySeed, _DerivedKey] = {}
         self._in_files: dict[bytes, None] = {}
@@ -238,8 +239,11 @@ class ScheduledKeys(SealingKeys):
             last = self.last_record()
             if last is None or not self._is_still_valid(keyrecord.parse(last).record, now_ms):
                 raise
-            _log.error("the sealing key can't be rotated: the last record stays", error=str(error))
+            self._outage.error(
+                "the sealing key can't be rotated: the last record stays", error=str(error)
+            )
             return last
+        self._outage.end()
         # Signing a record of a derived key sets a time after which senders no longer use the old
         # key files. So we read those times again.
         self._read_file_days()
@@ -361,6 +365,44 @@ class ScheduledKeys(SealingKeys):
     def has_key_files(self) -> bool:
         """Whether any key files from before the schedule are left."""
         return bool(self._in_files)
+
+    @property
+    def current_file_day(self) -> int | None:
+        """The last day of the key file that ``keys.json`` names as current, or None if it names a
+        derived key.
+
+        Signing a record ends the key file's time, but a copy without a client never signs one.
+        """
+        state = self._state()
+        if bytes.fromhex(state.current) not in self._in_files:
+            return None
+        end_ms = state.ends_ms.get(state.current, 0)
+        if not state.version:
+            # No receiver has ever used this directory, so the file counts from the day on which the
+            # schedule began here. `_make_first_seed` has added a record's lifetime to that time.
+            end_ms -= limits.MAX_KEY_RECORD_LIFETIME * 1000
+        return max(0, end_ms) // DAY_MS
+
+    @property
+    def is_key_file_registered(self) -> bool:
+        """Whether the last record that this copy has signed is for a key file."""
+        return self.current_file_day is not None and self._state().version > 0
+
+    def retire_key_file(self, before_day: int) -> None:
+        """Let `delete_before` delete the current key file, if its last day is before `before_day`.
+
+        Deleting derived keys is useless while that file stays, because it yields them all.
+        """
+        if (day := self.current_file_day) is None or day >= before_day:
+            return
+        with locked(self.directory):
+            # A client may have signed a record meanwhile.
+            if self.current_file_day == day:
+                state = self._state()
+                state.ends_ms[state.current] = day * DAY_MS
+                state.current = self._current.key_id.hex()
+                sealing_keys.write_state(self.directory, state)
+        self._read_file_days()
 
     @property
     def checked_ms(self) -> int:

@@ -28,17 +28,13 @@ from ciphermq._common.threads import in_thread
 from ciphermq.client.context import ClientContext
 from ciphermq.client.identity.outbox_holds import outbox_holds
 from ciphermq.client.identity.scheduled_keys import ScheduledKeys
+from ciphermq.client.rotation.hard_limit import EARLY_MS, first_retained, hard_limit_of
 from ciphermq.client.rotation.waiting import oldest_waiting
 from ciphermq.crypto.pki import dates
 from ciphermq.crypto.pki.dates import DAY_MS
 from ciphermq.errors import CipherMQError, ClockWrong, NotFound
 from ciphermq.protocol import ids
 from ciphermq.protocol.cmq2 import frames
-
-_EARLY_MS: Final = 3 * 3_600_000
-"""A key is due for deletion this long before its retention period ends. The margin is needed
-because deleting a key takes two hourly checks, and a sender's clock may be behind.
-"""
 
 _SKEW_MS: Final = limits.CLOCK_SKEW * 1000
 
@@ -78,6 +74,7 @@ class KeyRetention:
     def __init__(self, context: ClientContext, keys: ScheduledKeys) -> None:
         self._context = context
         self._keys = keys
+        hard_limit_of(keys.directory).leave_to(context.connection)
         self._steady = clock.SteadyClock()
         certified_ms = dates.to_ms(context.identity.certificate.not_valid_before_utc)
         known_ms = max(keys.checked_ms, certified_ms)
@@ -130,11 +127,11 @@ class KeyRetention:
     def _is_overdue(self) -> bool:
         """Return whether keys have been due for deletion for longer than deleting them takes."""
         keys, steady_ms = self._keys, self._steady()
-        if self._oldest_used_day() >= _first_retained(clock.now_ms(), keys.schedule.retention_days):
+        if self._oldest_used_day() >= first_retained(clock.now_ms(), keys.schedule.retention_days):
             self._overdue_ms = None
         elif self._overdue_ms is None:
             self._overdue_ms = steady_ms
-        return self._overdue_ms is not None and steady_ms - self._overdue_ms >= _EARLY_MS
+        return self._overdue_ms is not None and steady_ms - self._overdue_ms >= EARLY_MS
 
     def _first_used_day(self) -> int:
         """Return the day of the oldest derived key that senders may have used.
@@ -175,7 +172,7 @@ class KeyRetention:
 
     def _has_due_keys(self, checked_ms: int) -> bool:
         keys = self._keys
-        return keys.oldest_day < _first_retained(checked_ms, keys.schedule.retention_days)
+        return keys.oldest_day < first_retained(checked_ms, keys.schedule.retention_days)
 
     def _warn_of_postdated_seed(self) -> None:
         """Warn if the seed of the derived keys is dated in the future: no key changes until then.
@@ -195,8 +192,8 @@ class KeyRetention:
     async def _delete(self, checked_ms: int, holds: list[_KeyHold]) -> None:
         keys, schedule = self._keys, self._keys.schedule
         first_day = keys.first_day
-        due_day = _first_retained(checked_ms, schedule.retention_days)
-        limit_day = _first_retained(checked_ms, schedule.limit_days)
+        due_day = first_retained(checked_ms, schedule.retention_days)
+        limit_day = first_retained(checked_ms, schedule.limit_days)
         day = max(limit_day, min([due_day, *(hold.day for hold in holds)]))
         file_day = limit_day if any(hold.holds_files for hold in holds) else day
         used_day = self._oldest_used_day()
@@ -309,8 +306,3 @@ class KeyRetention:
         if self._alerted.get(message) != today:
             self._alerted[message] = today
             _log.warning(message, **fields)
-
-
-def _first_retained(now_ms: int, days: int) -> int:
-    """Return the oldest day whose key is still kept with a retention of `days`."""
-    return (now_ms + _EARLY_MS) // DAY_MS - days + 1
