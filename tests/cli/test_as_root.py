@@ -7,14 +7,18 @@ import shlex
 import signal
 import subprocess
 import sys
+from contextlib import nullcontext
 
 import pytest
+from sqlalchemy import NullPool, create_engine
 
+from ciphermq import Inbox, Service
 from ciphermq._common import disk
 from ciphermq.cli.main import run
 from ciphermq.cli.systemd import service
 from ciphermq.server.settings import load_server_settings
 from ciphermq.server.storage.marker import INNER, Marker, write_marker
+from ciphermq.testing import TemporaryBroker
 from support.queues.broker import running_broker
 from support.queues.deployment import make_deployment
 
@@ -57,6 +61,64 @@ def test_a_service_gets_no_other_file_of_roots(tmp_path):
     (identity / "a.lock").symlink_to(home / "exported")
     with disk.locked(identity / "a.lock"):
         assert (home / "exported").stat().st_uid == 0
+
+
+@pytest.fixture
+def users_database(tmp_path):
+    """A database of the service's user, in a directory of root."""
+    (file := tmp_path / "app.db").touch()
+    os.chown(file, SERVICE, SERVICE + 1)
+    return file
+
+
+def test_roots_trial_of_a_service_leaves_only_files_of_the_databases_owner(users_database):
+    engine = create_engine(f"sqlite:///{users_database}", poolclass=NullPool)
+    with TemporaryBroker() as broker:
+        trial = Service("shop", database=engine, identity=broker.identity("shop"))
+
+        @trial.handler(senders="shop")
+        def book(job: dict, db):
+            pass
+
+        @trial.handler(senders="shop", topic="mail", transaction=False)
+        def mail(job: dict):
+            pass
+
+        broker.run(trial, database=engine)
+        with trial.transaction() as db:
+            trial.send(db, {}, to="shop")
+            trial.send(db, {}, to="shop", topic="mail")
+        broker.wait_until_idle()
+    Inbox(users_database, store_payloads=True).close()
+    locks = {each.suffix: each.stat() for each in users_database.parent.glob("app.db.*")}
+    assert locks.keys() >= {".relay", ".handlers", ".lock"}
+    found = {(each.st_uid, each.st_gid, each.st_mode & 0o777) for each in locks.values()}
+    assert found == {(SERVICE, SERVICE + 1, 0o600)}
+
+
+@pytest.mark.parametrize("suffix", [".relay", ".claims", ".handlers", ".lock"])
+@pytest.mark.parametrize("plant", [os.symlink, os.link, os.rename])
+def test_a_file_in_the_place_of_a_databases_lock_stays_roots(plant, suffix, users_database):
+    (secret := users_database.with_name("secret")).write_text("key")
+    plant(secret, lock := users_database.with_name(f"app.db{suffix}"))
+    with pytest.raises(OSError, match="link") if plant is os.symlink else nullcontext():
+        os.close(disk.claim(lock))
+    assert (lock.stat().st_uid, lock.lstat().st_uid, lock.read_text()) == (0, 0, "key")
+
+
+def test_root_creates_no_file_through_a_link_in_the_place_of_a_databases_lock(users_database):
+    (lock := users_database.with_name("app.db.relay")).symlink_to("elsewhere")
+    with pytest.raises(OSError, match="link"):
+        disk.claim(lock)
+    assert not lock.with_name("elsewhere").exists()
+
+
+@pytest.mark.parametrize("name", ["app.db.backup", "other.db.relay", "link.db.relay"])
+def test_a_databases_owner_gets_no_file_but_its_locks(name, users_database):
+    (link := users_database.with_name("link.db")).symlink_to(users_database)
+    os.lchown(link, SERVICE, SERVICE)
+    os.close(disk.claim(file := users_database.with_name(name)))
+    assert file.stat().st_uid == 0
 
 
 def test_the_broker_gets_no_identity_that_is_exported_in_its_directory(tmp_path):
