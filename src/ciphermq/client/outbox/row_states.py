@@ -7,8 +7,10 @@ The column `again_ms` holds either a time or one of four special values::
     -1         unconfirmed   The row asks for no receipt, and its batch awaits the broker's
                              confirmation.
      0         to send       The relay puts the row into one of its next batches.
-     1         lost          The row has no usable copy at the broker, and its `sent_ms` is 0. The
+     1         lost          `sent_ms` is 0. The row has no usable copy at the broker, and the
                              relay's next review marks it for sending.
+     1         parked        `sent_ms` is `-due_ms`. The row is a distant job, which stays in the
+                             Outbox for now: see `parking`. Releases before 2.0.0 take it for lost.
     a time     sent          The row awaits a receipt, and may be sent again from this time on.
                              `sent_ms` is when it last entered its queue, or will when it is due.
 
@@ -33,19 +35,22 @@ IS_NOT_HELD: Final = f"again_ms >= {UNCONFIRMED}"
 IS_TO_SEND: Final = f"again_ms = {TO_SEND}"
 
 AWAITS_RECEIPT: Final = f"again_ms > {TO_SEND}"
-"""The row is sent or lost."""
+"""The row is sent, lost or parked."""
+
+IS_PARKED: Final = f"(again_ms = {LOST} AND sent_ms < 0)"
+IS_SENT_OR_LOST: Final = f"{AWAITS_RECEIPT} AND sent_ms >= 0"
 
 MAY_BE_SENT_AGAIN: Final = f"again_ms >= {TO_SEND}"
 """The row is neither held nor unconfirmed."""
 
 HAS_NO_RESEND_TIME: Final = f"again_ms <= {LOST}"
-"""The row is in any state but sent."""
 
 # --- assignments --------------------------------------------------------------------------------
 
 SET_HELD: Final = f"again_ms = {HELD}"
 SET_TO_SEND: Final = f"again_ms = {TO_SEND}"
 SET_LOST: Final = f"sent_ms = 0, again_ms = {LOST}"
+SET_PARKED: Final = f"sent_ms = -due_ms, again_ms = {LOST}"
 
 SET_NEVER_SENT: Final = f"sent_ms = 0, {SET_TO_SEND}"
 """The row is to be sent, and no longer shows when it was sent before."""
