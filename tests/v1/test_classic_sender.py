@@ -19,10 +19,11 @@ from ciphermq._common import limits
 from ciphermq.errors import ConnectFailed, PinnedKeyChanged, Unfinished, UnknownReceiver
 from ciphermq.v1 import message
 from ciphermq.v1.client_settings import SenderFile, load_client_file
-from ciphermq.v1.programs import sender as module
 from ciphermq.v1.programs.key_files import ReceiverKeyFiles
 from ciphermq.v1.programs.peer import V1Peer, dialect_of
-from ciphermq.v1.programs.sender import V1Sender, _backoff
+from ciphermq.v1.programs.sender import V1Sender
+from ciphermq.v1.programs.sending import connection, publisher, receiver_keys
+from ciphermq.v1.programs.sending.connection import backoff
 from ciphermq.v1.protocol import messages
 from ciphermq.v1.protocol.codec import encode_reply
 from ciphermq.v1.protocol.messages import (
@@ -33,6 +34,7 @@ from ciphermq.v1.protocol.messages import (
     Reply,
 )
 from support.queues.v1_clients import open_message
+from support.waiting import until_async
 from v1.helpers import v1_little_server
 from v1.helpers.classic import EXCHANGE, KEY, QUEUE, ClassicDeployment
 from v1.helpers.v1_little_server import LittleServer
@@ -79,8 +81,10 @@ def deployment(tmp_path_factory: pytest.TempPathFactory) -> ClassicDeployment:
 async def server(
     deployment: ClassicDeployment, monkeypatch: pytest.MonkeyPatch
 ) -> AsyncIterator[Server]:
-    monkeypatch.setattr(module, "RETRY_PAUSE", 0.02)
-    monkeypatch.setattr(module, "_backoff", lambda _: 0.02)
+    monkeypatch.setattr(connection, "RETRY_PAUSE", 0.02)
+    monkeypatch.setattr(receiver_keys, "_CHECK_TIMEOUT", 60.0)  # the machine may be busy
+    for module in (publisher, receiver_keys):
+        monkeypatch.setattr(module, "backoff", lambda _: 0.02)
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.verify_mode = ssl.CERT_REQUIRED
     certs = deployment.certificates
@@ -211,7 +215,7 @@ async def test_a_refusal_after_a_lost_ack_does_not_mean_that_nothing_is_stored(
         elif event == "given_up":
             fields.update(given)
 
-    run.program._say = say
+    run.program._publisher._say = say
     server.silent_acks, server.refusal = (1, None) if unanswered else (0, "queue is full")
     with pytest.raises(Unfinished):
         await run.program.run()
@@ -255,28 +259,30 @@ async def test_a_server_that_restarts_costs_no_attempt(
     await task
     # More than a window was stored over each connection, so there was an ACK on each.
     assert run.program.acknowledged == 300
-    assert run.program.failed == []
+    assert run.program.failed == 0
     assert len(server.queues[QUEUE]) == 300
 
 
 async def test_a_refusal_is_about_the_message_it_names(
     deployment: ClassicDeployment, server: Server, tmp_path: Path
 ) -> None:
-    run = Run(deployment, server, tmp_path)
-    program = run.program
-    program._sealing = {"receiver_1": bytes.fromhex("09" * 32)}
-    outgoing = list(program._messages())[:3]
-    for number, each in enumerate(outgoing):
-        each.group = number
-        program._in_flight[each.message_id] = each
-    program._handle(ErrorReply(f"no room for message {outgoing[1].message_id}"))
-    assert list(program._retries) == [outgoing[1]]
-    program._handle(ErrorReply("no room"))
-    assert list(program._retries) == [outgoing[1], outgoing[0]]
-    program._handle(messages.StoredReply(outgoing[2].message_id))
-    assert program._in_flight == {}
-    program._handle(messages.StoredReply(outgoing[2].message_id))
-    program._handle(messages.FixedReply.UNKNOWN_COMMAND)
+    run = Run(deployment, server, tmp_path, count=3, max_retries=1)
+    server.replies = [None, None, None]
+    task = asyncio.create_task(run.program.run())
+    await until_async(lambda: not server.replies)
+    first, second, third = (line.split()[2] for event, line in run.said if event == "encrypted")
+    replies = [
+        ErrorReply("no room", second),
+        ErrorReply("no room"),
+        messages.StoredReply(third),
+        messages.StoredReply(third),
+        messages.FixedReply.UNKNOWN_COMMAND,
+    ]
+    (writer,) = server._connections
+    writer.write(b"".join(map(encode_reply, replies)))
+    with pytest.raises(Unfinished, match="2 of 3"):
+        await task
+    assert [line.split()[4] for event, line in run.said if event == "given_up"] == [second, first]
     assert run.events["unexpected"] == 2
 
 
@@ -343,5 +349,5 @@ async def test_the_sender_declares_its_binding(
 
 
 def test_the_backoff_doubles_up_to_a_limit() -> None:
-    pauses = [_backoff(attempts) for attempts in (1, 2, 3, 100_000)]
+    pauses = [backoff(attempts) for attempts in (1, 2, 3, 100_000)]
     assert pauses == [1.0, 2.0, 4.0, limits.RECONNECT_BACKOFF_MAX]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -10,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from ciphermq.cli.main import run
+from ciphermq.cli.messages.lines import LONGEST_PAYLOAD
 from ciphermq.v1.limits import MAX_V1_TEXT
 from support.waiting import until
 from v1.helpers.classic import ClassicDeployment
@@ -62,6 +64,16 @@ def test_the_sender_stops_at_a_line_that_it_cannot_send(
         assert "line 2 " in err
         assert out.count("Encrypted message") == out.count("Server ACK received") == 1
     assert received(deployment, "1.5", 2) == ["first", "first"]
+
+
+def test_every_over_long_line_is_refused_with_the_same_limit(
+    deployment: ClassicDeployment, capsys: Capture
+) -> None:
+    start_receiver(deployment, "1.5")
+    for size in (MAX_V1_TEXT + 1, LONGEST_PAYLOAD + 1):
+        assert send(deployment, "1.5", b"first\n" + b"x" * size) == 2
+        error = capsys.readouterr().err.splitlines()[-1]
+        assert re.findall(r"\d+ ", error) == ["2 ", f"{MAX_V1_TEXT} "]
 
 
 def test_the_advice_for_utf_16_names_no_option_that_the_sender_lacks(

@@ -19,10 +19,10 @@ from ciphermq._common import limits
 from ciphermq.errors import Unfinished
 from ciphermq.protocol.topology import QueueSpec
 from ciphermq.v1.client_settings import SenderFile
-from ciphermq.v1.programs import sender as module
 from ciphermq.v1.programs.key_files import ReceiverKeyFiles
 from ciphermq.v1.programs.peer import V1Peer, dialect_of
 from ciphermq.v1.programs.sender import V1Sender
+from ciphermq.v1.programs.sending import publisher as module
 from ciphermq.v1.protocol.codec import decode_command, encode_reply
 from ciphermq.v1.server import skipped
 from support.queues.v1_clients import Binding, Lines, Place, Receiver, encode, open_message
@@ -74,7 +74,8 @@ class Run:
             self._refused.add(fields["message_id"])
         elif event in ("acknowledged", "given_up"):
             self._refused.discard(fields["message_id"])
-            self.most_in_flight = max(self.most_in_flight, len(self.program._in_flight) + 1)
+            in_flight = len(self.program._publisher._in_flight)
+            self.most_in_flight = max(self.most_in_flight, in_flight + 1)
         elif event == "encrypted" and self._refused:
             self.sealed_past_a_refusal += 1
 
@@ -204,7 +205,7 @@ async def test_a_full_queue_loses_no_line_while_its_receiver_drains_it(
             await bob.ask(f"ack {message_id}")
 
     async def drain_before_a_last_attempt(_seconds: float) -> None:
-        if any(message.attempts == 2 for message in run.program._retries):
+        if any(message.attempts == 2 for message in run.program._publisher._retries):
             await drain()
 
     # The fixture `pauses` has given the sender its own stand-in for asyncio.
@@ -230,7 +231,7 @@ async def test_a_queue_that_is_full_for_a_while_costs_no_more_lines_than_with_pa
         run = Run(rig.place("alice"), tmp_path, **sections)
         with suppress(Unfinished):
             await run.send(numbered(400))
-        return len(run.program.failed)
+        return run.program.failed
 
     async def empty_the_queue_after_the_outage(seconds: float) -> None:
         pauses.append(seconds)

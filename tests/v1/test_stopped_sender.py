@@ -1,0 +1,91 @@
+"""``ciphermq sender FILE`` ends early, and the command that it prints sends exactly the rest."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import signal
+import subprocess
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from ciphermq.cli.messages.input import Input
+from ciphermq.v1.cli.sender_run import command_for_rest
+from support.waiting import until
+from v1.helpers.classic import ClassicDeployment
+from v1.helpers.v1_server import threaded_server, write_config
+
+pytestmark = pytest.mark.extended
+
+LINES = [f"order {number}" for number in range(1, 1501)]
+"""The sender prints more about these lines than a pipe holds, so it can't finish unobserved."""
+
+
+@pytest.fixture
+def deployment(tmp_path: Path) -> Iterator[ClassicDeployment]:
+    made = ClassicDeployment(tmp_path)
+    with threaded_server(write_config(made.directory, made.port)):
+        made.receiver("1.4.0").wait_for("Subscribed to queue")
+        yield made
+        made.close()
+
+
+def run_in_shell(command: str) -> None:
+    path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
+    subprocess.run(["sh", "-c", command], env=os.environ | {"PATH": path}, check=True, cwd="/")
+
+
+@pytest.mark.parametrize(
+    ("number", "closes_output", "options", "status"),
+    [
+        pytest.param(signal.SIGINT, False, [], 130, id="Ctrl-C"),
+        pytest.param(signal.SIGTERM, False, ["--json"], -signal.SIGTERM, id="SIGTERM"),
+        pytest.param(signal.SIGINT, True, [], 130, id="Ctrl-C ends tee too"),
+        pytest.param(None, True, ["--json"], 1, id="the output's reader ends"),
+    ],
+)
+def test_the_printed_command_completes_the_file(
+    deployment: ClassicDeployment,
+    number: signal.Signals | None,
+    closes_output: bool,
+    options: list[str],
+    status: int,
+) -> None:
+    (file := deployment.directory / "today's orders").write_text("\n".join(LINES))
+    config = deployment.file("1.4.0", "sender", {"one_x": {}}).relative_to(deployment.directory)
+    with subprocess.Popen(
+        [sys.executable, "-m", "ciphermq", "sender", "-c", config, file.name, *options],
+        cwd=deployment.directory,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.PIPE,
+        text=True,
+    ) as sender:
+        assert any(re.search("ACK received|acknowledged", line) for line in sender.stdout)
+        if number is not None:
+            sender.send_signal(number)
+        if closes_output:
+            sender.stdout.close()
+        output = "" if closes_output else sender.stdout.read()
+        errors = sender.stderr.read()
+    assert sender.returncode == status, errors
+    if options:
+        lines = (errors if closes_output else output).splitlines()
+        (command,) = (json.loads(line)["command"] for line in lines if '"rest"' in line)
+    else:
+        command = errors.splitlines()[-1].partition(": ")[2]
+    run_in_shell(command)
+    until(lambda: LINES[-1] in (each["message"] for each in deployment.received("1.4.0")))
+    assert [each["message"] for each in deployment.received("1.4.0")] == LINES
+
+
+def test_the_command_selects_each_range_of_lines(tmp_path: Path) -> None:
+    (file := tmp_path / "$orders").write_text("\n".join("123456789"))
+    source = Input(str(file))
+    command = command_for_rest(source, [], [(2, 3), (5, 5), (8, None)])
+    source.close()
+    select = command.partition(" | ")[0]
+    assert subprocess.check_output(["sh", "-c", select]).split() == b"2 3 5 8 9".split()
