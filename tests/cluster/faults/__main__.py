@@ -13,10 +13,10 @@ import time
 from pathlib import Path
 from types import FrameType
 
-from cluster.faults import isolation
 from cluster.faults.kinds import KINDS
 from cluster.faults.run import Result, run
 from cluster.faults.stage import StageOptions
+from support.machine import isolation
 
 
 def _arguments() -> argparse.Namespace:

@@ -16,8 +16,8 @@ import aiormq
 from aiormq.abc import DeliveredMessage
 
 from ciphermq.cluster.demo.cluster import NODES, RECEIVER, SERVERS, server_name
-from cluster.faults.network import PrivateNetwork
 from cluster.faults.stage import DISK_ALARM, Stage
+from support.machine.network import PrivateNetwork
 
 Fault = Callable[[Stage, random.Random], AbstractContextManager[str]]
 

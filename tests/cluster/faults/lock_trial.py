@@ -23,9 +23,9 @@ import aiormq
 
 from ciphermq.cluster.demo.cluster import NODES
 from ciphermq.testing.rabbitmq import RabbitNode
-from cluster.faults import isolation
 from cluster.faults.lock_contender import QUEUE
-from cluster.faults.network import PrivateNetwork
+from support.machine import isolation
+from support.machine.network import PrivateNetwork
 
 _SETTINGS: Final = {"net_ticktime": "10", "cluster_partition_handling": "pause_minority"}
 _BACKLOG: Final = 8000

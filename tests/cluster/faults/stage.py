@@ -21,7 +21,7 @@ from ciphermq.cluster.demo.traffic import Traffic
 from ciphermq.errors import Unfinished, WaitTimeout
 from ciphermq.testing.rabbitmq import RabbitNode
 from cluster.faults.disks import SmallDisk
-from cluster.faults.network import PrivateNetwork
+from support.machine.network import PrivateNetwork
 
 MB: Final = 1_000_000
 DISK: Final = 300 * MB
