@@ -28,8 +28,8 @@ _log = get_logger("client")
 class Query(Protocol):
     """A cursor that may have unread rows."""
 
-    def end(self, keep: int | None) -> None:
-        """End the query in SQLite. The next `keep` rows stay readable, or all rows if None."""
+    def read_ahead(self, most: int | None) -> None:
+        """End the query in SQLite. The next `most` rows stay readable, or all rows if None."""
 
 
 class _CallLocks:
@@ -48,10 +48,10 @@ class _CallLocks:
             if (query := reference()) is None:
                 continue
             if has_failed:
-                query.end(keep=0)
+                query.read_ahead(0)
             else:
                 # Work that the handler has started in another thread may still need all its rows.
-                query.end(keep=_ROWS_KEPT if self.queries[query] == self.thread else None)
+                query.read_ahead(_ROWS_KEPT if self.queries[query] == self.thread else None)
         for connection in self.writers:
             _roll_back(connection)
 

@@ -21,14 +21,18 @@ from collections.abc import Iterator
 from contextlib import suppress
 from contextvars import ContextVar
 from itertools import islice
-from typing import Any, Final, Self
+from typing import Any, Final, NoReturn, Self, cast
 from weakref import WeakSet
 
 from ciphermq.client import sqlite_wal
 from ciphermq.client.database import failures
+from ciphermq.service.orm.call_locks import note_query, note_writer
 
 _SELECT: Final = re.compile(r"[\s(]*select\b", re.IGNORECASE)
 _INFO_KEY: Final = "ciphermq_cursors"
+_CALL_HAS_ENDED: Final = (
+    "the query was closed when its handler's call ended: fetch its rows inside the handler"
+)
 
 _opened: ContextVar[tuple[int, WeakSet[ReadAheadCursor]]] = ContextVar("ciphermq_cursors")
 """A thread's id, and the cursors that this thread has opened in the current context. A web server's
@@ -52,25 +56,39 @@ class ReadAheadCursor:
         self._rows: Iterator[Any] | None = None
         """The rows that were read ahead, or None while SQLite still has them."""
 
-    def read_ahead(self) -> None:
+    def read_ahead(self, most: int | None = None) -> None:
         """Read all remaining rows into memory, which ends the query in SQLite. If reading a row
         fails, the error is kept, and is raised when the application fetches that row.
+
+        With `most`, a query that may have more rows than that is closed after those rows.
         """
         with self._lock:
             if self._rows is not None:
                 return
             rows: deque[Any] = deque()
+            failure: Exception | None = None
             try:
-                rows.extend(self._cursor)
+                rows.extend(islice(self._cursor, most))
             except Exception as error:  # noqa: BLE001 - a converter may raise anything
-                self._rows = _hand_out(rows, error)
-            else:
-                self._rows = _hand_out(rows, None)
+                failure = error
+            if failure is None and len(rows) == most:
+                failure = sqlite3.ProgrammingError(_CALL_HAS_ENDED)
+            if failure is not None:
+                self._abandon()
+            self._rows = _hand_out(rows, failure)
+
+    def _abandon(self) -> None:
+        try:
+            self._cursor.close()
+        except sqlite3.ProgrammingError:
+            # The connection is closed. But SQLite keeps its lock until the cursor has been freed.
+            self._cursor = cast("sqlite3.Cursor", _FreedCursor())
 
     def execute(self, *arguments: Any) -> Self:
         """Run another statement, as `sqlite3.Cursor.execute` does."""
-        self._rows = None
-        self._cursor.execute(*arguments)
+        with self._lock:
+            self._rows = None
+            self._cursor.execute(*arguments)
         return self
 
     def fetchone(self) -> Any:
@@ -94,8 +112,9 @@ class ReadAheadCursor:
 
     def close(self) -> None:
         """Close the cursor, and drop the rows that were read ahead."""
-        self._rows = None
-        self._cursor.close()
+        with self._lock:
+            self._rows = None
+            self._cursor.close()
 
     def __iter__(self) -> Self:
         return self
@@ -109,6 +128,26 @@ class ReadAheadCursor:
 
     def __setattr__(self, name: str, value: object) -> None:
         object.__setattr__(self if name in self.__slots__ else self._cursor, name, value)
+
+
+class _FreedCursor:
+    """Takes the place of a cursor whose connection is closed."""
+
+    arraysize = 1
+    connection = None
+    description = None
+
+    def close(self) -> None:
+        """Do nothing."""
+
+    def __iter__(self) -> NoReturn:
+        raise sqlite3.ProgrammingError("Cannot operate on a closed database.")
+
+    def execute(self, *_: object) -> NoReturn:
+        """Raise the error that `sqlite3` has for a closed connection."""
+        self.__iter__()
+
+    executemany = fetchone = fetchmany = fetchall = execute
 
 
 def _hand_out(rows: deque[Any], error: Exception | None) -> Iterator[Any]:
@@ -131,6 +170,7 @@ class OpenCursors:
         watched = cursor if isinstance(cursor, ReadAheadCursor) else ReadAheadCursor(cursor)
         self._cursors.add(watched)
         _cursors_of_thread().add(watched)
+        note_query(watched)
         return watched
 
     def before(self, statement: object, raw: sqlite3.Connection) -> None:
@@ -181,4 +221,5 @@ def read_ahead_on(connection: Any) -> None:
     """Make the open cursors of a SQLAlchemy connection read their remaining rows. Call this before
     sending ``BEGIN`` straight to the driver, which SQLAlchemy's listeners don't see.
     """
+    note_writer(connection)
     cursors_of(connection).before("BEGIN", connection.connection.driver_connection)

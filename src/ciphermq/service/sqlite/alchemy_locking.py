@@ -22,11 +22,15 @@ from ciphermq.client.database import failures
 from ciphermq.client.sqlite import write_would_begin
 from ciphermq.errors import UsageError
 from ciphermq.service.orm import flask_apps
+from ciphermq.service.orm.call_locks import note_writer
 from ciphermq.service.orm.sources import AlchemySource, source_of
 from ciphermq.service.orm.sqlite_cursors import cursors_of
 from ciphermq.service.sqlite.rollback_journal import EarlyWriteLock, note_wal_remedy
 
 _PLAIN_BEGIN: Final = re.compile(r"\s*begin(\s+deferred)?(\s+transaction)?[\s;]*$", re.IGNORECASE)
+_TAKES_WRITE_LOCK: Final = re.compile(
+    r"\s*(insert|update|delete|replace|create|drop|alter|begin\s+(immediate|exclusive))\b", re.I
+)
 _WRITE_LOCK_KEY: Final = "ciphermq_write_lock"
 _IN_MEMORY: Final = (None, "", ":memory:")
 
@@ -140,7 +144,9 @@ def _before_statement(connection: Any, cursor: Any, statement: str, *_: object) 
     cursors_of(connection).before(statement, cursor.connection)
     if (write_lock := connection.info.get(_WRITE_LOCK_KEY)) is not None:
         write_lock.before(statement, cursor.connection)
-    if _PLAIN_BEGIN.match(statement) and connection.engine.url.database not in _IN_MEMORY:
+    if _TAKES_WRITE_LOCK.match(statement):
+        note_writer(connection)
+    elif _PLAIN_BEGIN.match(statement) and connection.engine.url.database not in _IN_MEMORY:
         _warn_of_plain_begin()
 
 

@@ -1,0 +1,255 @@
+"""A handler's call that has ended holds no SQLite lock, however the call has ended.
+
+The handlers put their cursors and sessions into a list. That keeps those objects alive, as a
+traceback or a reference cycle would for a while.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import sqlite3
+from contextlib import closing, contextmanager
+
+import pytest
+from django.db import connections
+from sqlalchemy import NullPool, create_engine, text
+from sqlalchemy.exc import PendingRollbackError
+from sqlalchemy.orm import sessionmaker
+
+from ciphermq import Requeue, Service
+from support.queues.services import count_of
+from support.sql.databases import django_connection
+from support.waiting import until
+
+ROWS = 3000
+QUERY = "SELECT number FROM notes"
+ENDLESS = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n) SELECT count(*) FROM n"
+ENDINGS = ("return", "raise", "reject", "nack", "requeue", "exit")
+
+
+def run(file, statement):
+    with closing(sqlite3.connect(file, timeout=20)) as db, db:
+        return [row[0] for row in db.execute(statement)]
+
+
+@pytest.fixture(autouse=True)
+def tables(file, journal):
+    run(file, "CREATE TABLE copies (number integer)")
+    run(file, "CREATE TABLE notes (number integer)")
+    run(file, "INSERT INTO notes VALUES " + ",".join(f"({each})" for each in range(ROWS)))
+
+
+def assert_unlocked(file):
+    """Without WAL, a lock fails the write. With WAL, a reader holds up the checkpoint."""
+    run(file, "INSERT INTO copies VALUES (0)")
+    until(lambda: run(file, "PRAGMA wal_checkpoint(TRUNCATE)") == [0])
+
+
+class Own:
+    def __init__(self, file):
+        self.database = file
+        if run(file, "PRAGMA journal_mode") != ["wal"]:
+            os.link(file, file.with_name("link"))  # the service then doesn't switch to WAL
+
+    def execute(self, db, sql):
+        return db.execute(sql)
+
+    def close(self):
+        pass
+
+
+class Django:
+    def __init__(self, file):
+        engine = "django.db.backends.sqlite3"
+        self.database = django_connection("postgresql://", ENGINE=engine, NAME=file, OPTIONS={})
+        self.close = self.database.close
+
+    def execute(self, db, sql):
+        (cursor := db.cursor()).execute(sql)
+        return cursor
+
+    @contextmanager
+    def connect(self):
+        yield connections[self.database.alias]
+
+
+class Sessions:
+    def __init__(self, file, **options):
+        self.engine = create_engine(f"sqlite:///{file}", **options)
+        self.database = self.connect = sessionmaker(self.engine)
+        self.close = self.engine.dispose
+
+    def execute(self, db, sql):
+        return db.execute(text(sql))
+
+
+class UnpooledEngine(Sessions):
+    """Closes each connection after its use, which alone doesn't end an unfinished query."""
+
+    def __init__(self, file):
+        super().__init__(file, poolclass=NullPool)
+        self.database, self.connect = self.engine, self.engine.connect
+
+
+ORMS = [Django, Sessions, UnpooledEngine]
+
+
+@pytest.fixture
+def stack(request, file, tables):
+    with closing(request.param(file)) as made:
+        yield made
+
+
+@pytest.fixture
+def service(stack, broker):
+    return Service("billing", database=stack.database, identity=broker.identity("billing"))
+
+
+def send(service, *payloads, **options):
+    with service.transaction() as db:
+        for payload in payloads:
+            service.send(db, payload, to="billing", **options)
+
+
+def handle(service, broker, *payloads):
+    send(service, *payloads)
+    broker.wait_until_idle(allow_errors=True)
+
+
+def end_call(ending, message):
+    if ending == "raise":
+        raise ValueError("a bad row")
+    if ending == "requeue":
+        raise Requeue("another system is down")
+    if ending == "exit":
+        raise SystemExit
+    if ending in ("reject", "nack"):
+        getattr(message, ending)()
+
+
+@pytest.mark.extended
+@pytest.mark.usefixtures("full_groups")
+@pytest.mark.parametrize(
+    ("stack", "kind"),
+    [(each, kind) for each in (Own, *ORMS) for kind in ("transaction", "batch")]
+    + [(each, kind) for each in ORMS for kind in ("no transaction", "async")],
+    indirect=["stack"],
+)
+def test_an_unfinished_query_ends_with_its_call(stack, kind, service, file, broker):
+    kept, endings = [], []
+
+    def begin_query(ending, db):
+        """Return how the call must end. A repeated call just returns."""
+        kept.append(cursor := stack.execute(db, QUERY))
+        assert cursor.fetchone() == (0,)
+        endings.append(ending)
+        return ending if endings.count(ending) == 1 else "return"
+
+    def in_transaction(ending: str, db, message):
+        if (ending := begin_query(ending, db)) == "timeout":
+            stack.execute(db, ENDLESS)
+        end_call(ending, message)
+
+    def begin_own_query(ending):
+        with stack.connect() as db:
+            return begin_query(ending, db)
+
+    def without_transaction(ending: str, message):
+        if (ending := begin_own_query(ending)) == "timeout":
+            until(lambda: count_of(service, 'failed_attempts_total{queue="billing/topic:slow"}'))
+        end_call(ending, message)
+
+    async def cancellable(ending: str, message):
+        if (ending := await asyncio.to_thread(begin_own_query, ending)) == "timeout":
+            await asyncio.Event().wait()
+        end_call(ending, message)
+
+    function, options = {
+        "transaction": (in_transaction, {}),
+        "batch": (in_transaction, {"batch": 4}),
+        "no transaction": (without_transaction, {"transaction": False}),
+        "async": (cancellable, {"transaction": False}),
+    }[kind]
+    service.handler(senders="billing", **options)(function)
+    service.handler(senders="billing", topic="slow", timeout=0.3, **options)(function)
+    broker.run(service, database=stack.database)
+    for ending in ENDINGS:
+        send(service, *["return"] * (kind == "batch"), ending)
+        until(lambda ending=ending: ending in endings)
+        assert_unlocked(file)
+    send(service, "timeout", topic="slow")
+    until(lambda: "timeout" in endings)
+    assert_unlocked(file)
+
+
+@pytest.mark.parametrize("stack", [Own], indirect=True)
+def test_cursors_and_blobs_end_on_the_services_own_connections(stack, service, file, broker):
+    run(file, "CREATE TABLE files AS SELECT zeroblob(1) AS data")
+    kept, cursors = [], []
+
+    @service.handler(senders="billing")
+    def job(what: str, db):
+        kept.append(db.blobopen("files", "data", 1))
+        kept.append(db.cursor().execute(QUERY))
+        # A cursor that has no rows left stays usable in later calls.
+        cursors.append(cursors[0] if cursors else db.cursor())
+        cursors[0].execute("INSERT INTO copies VALUES (1)")
+
+    broker.run(service, database=stack.database)
+    with service.transaction() as db:
+        kept.append(db.execute(QUERY))
+    handle(service, broker, "one", "two")
+    assert_unlocked(file)
+    assert run(file, "SELECT sum(number) FROM copies") == [2]
+
+
+@pytest.mark.parametrize("ending", ["return", "raise"])
+@pytest.mark.parametrize("stack", [Sessions], indirect=True)
+def test_a_session_that_a_handler_leaves_open_is_rolled_back(ending, stack, service, file, broker):
+    kept = []
+
+    @service.handler(senders="billing", transaction=False)
+    def job(ending: str, message):
+        kept.append(db := stack.connect())
+        stack.execute(db, "INSERT INTO copies VALUES (1)")
+        end_call(ending, message)
+
+    broker.run(service, database=stack.database)
+    handle(service, broker, ending)
+    assert_unlocked(file)
+    assert run(file, "SELECT number FROM copies") == [0]
+    with pytest.raises(PendingRollbackError):
+        kept[0].commit()
+
+
+@pytest.mark.parametrize("stack", [Sessions], indirect=True)
+def test_a_result_that_outlives_its_call_is_never_cut_short_silently(stack, service, broker):
+    results = {}
+
+    @service.handler(senders="billing")
+    def job(rows: int, db):
+        results[rows] = stack.execute(db, f"{QUERY} LIMIT {rows}")
+
+    broker.run(service, database=stack.database)
+    handle(service, broker, 10, ROWS)
+    assert results[10].scalars().all() == list(range(10))
+    with pytest.raises(Exception, match="call ended"):
+        results[ROWS].all()
+
+
+@pytest.mark.parametrize("stack", [Sessions], indirect=True)
+def test_a_transaction_works_on_a_pooled_connection_on_which_a_view_has_left_a_query(
+    stack, service, file, broker
+):
+    @service.handler(senders="billing")
+    def job(job: dict, db):
+        pass
+
+    broker.run(service, database=stack.database)
+    with stack.connect() as view:
+        rows = stack.execute(view, QUERY)
+    if run(file, "PRAGMA journal_mode") == ["wal"]:
+        run(file, "INSERT INTO copies VALUES (0)")  # the query's snapshot is now out of date
+    handle(service, broker, {})
+    assert len(rows.all()) == ROWS
