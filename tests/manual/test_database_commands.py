@@ -1,4 +1,4 @@
-"""The manual's commands to choose WAL, to make a staging copy, and to remove CipherMQ."""
+"""The manual's commands to back up, to make a staging copy, and to remove CipherMQ."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ import re
 import shutil
 import sqlite3
 import subprocess
+import sys
 import threading
 from contextlib import closing, contextmanager
 
@@ -62,10 +63,10 @@ def having_billed(engine, item):
 
 @with_sqlite
 def test_a_backup_in_wal_mode_is_complete_and_the_file_can_be_switched_back(tmp_path):
-    switch, back_up = blocks("services/transactions", "console", "WAL mode and backups")
-    (switch_back,) = re.findall(r"`(sqlite3 .*DELETE.*?)`", section("operations/upgrading"))
+    (back_up,) = blocks("services/transactions", "console", "WAL mode and backups")
+    (switch_back,) = re.findall(r"`(sqlite3 .*DELETE.*?)`", section("operations/older-releases"))
     engine = engine_for(f"sqlite:///{tmp_path}/app.db")
-    shell(switch, tmp_path)
+    assert column(engine, "PRAGMA journal_mode = WAL") == ["wal"]
     with having_billed(engine, "book"):
         shell(back_up, tmp_path)
     assert column(engine_for(f"sqlite:///{tmp_path}/backup.db")) == ["book"]
@@ -96,6 +97,25 @@ def test_a_copy_is_private_and_replaces_the_previous_one(page, heading, copy, tm
             shell(f"umask 022\n{sqlite_steps(page, heading)}", tmp_path)
     assert column(engine_for(f"sqlite:///{tmp_path / copy}")) == ["book", "pen"]
     assert (tmp_path / copy).stat().st_mode & 0o777 == 0o600
+
+
+CRASHING_WRITER = """
+import os, sqlite3, sys
+db = sqlite3.connect("app.db")
+db.execute(f"PRAGMA journal_mode = {sys.argv[1]}")
+db.executescript("CREATE TABLE invoices (item text); INSERT INTO invoices VALUES ('book')")
+db.execute("INSERT INTO invoices VALUES (hex(zeroblob(2000000)))")
+os._exit(0)
+"""
+
+
+@with_sqlite
+@pytest.mark.parametrize("mode", ["delete", "wal"])
+def test_a_backup_works_after_a_writer_has_crashed(mode, tmp_path):
+    """The writer's changes outgrow SQLite's cache, so they have reached the file."""
+    subprocess.run([sys.executable, "-c", CRASHING_WRITER, mode], cwd=tmp_path, check=True)
+    shell(sqlite_steps("transactions", "WAL mode and backups"), tmp_path)
+    assert column(engine_for(f"sqlite:///{tmp_path}/backup.db")) == ["book"]
 
 
 @with_sqlite
