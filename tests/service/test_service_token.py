@@ -8,6 +8,7 @@ from pkcs11 import exceptions
 from ciphermq import Service
 from ciphermq._common import limits
 from ciphermq._common.clock import now_ms
+from ciphermq._common.telemetry import outage_log
 from ciphermq.client.identity import enrol
 from ciphermq.client.identity.tokens import TokenPlan
 from ciphermq.deployment import Deployment
@@ -63,7 +64,7 @@ async def test_an_idle_service_is_not_ready_until_its_token_is_back(vault, fault
 async def test_a_service_is_not_ready_while_its_token_opens_no_message(
     vault, faults, shop, monkeypatch, caplog
 ):
-    monkeypatch.setattr(token_watch, "_WARNING_INTERVAL", 0)
+    monkeypatch.setattr(outage_log, "REMINDER", 0)
     faults.always("derive_key", exceptions.DeviceRemoved())
     place(shop, 1, to="vault")
     await until_async(lambda: misses_token(vault))

@@ -10,21 +10,26 @@ from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from typing import Final, TypeVarTuple
 
-from ciphermq._common.telemetry import get_logger
+from ciphermq._common.telemetry import OutageLog, get_logger
 
 Arguments = TypeVarTuple("Arguments")
 
+_FAILED: Final = "a background task failed, and is restarted"
+
 _FIRST_PAUSE: Final = 0.1
 _LONGEST_PAUSE: Final = 60.0
-"""The longest pause before a restart, in seconds. The pause doubles after each failure, so that a
-lasting fault doesn't fill the log."""
+"""The longest pause before a restart, in seconds. The pause doubles after each failure."""
 
 _log = get_logger("tasks")
+
+_periodic_failures: dict[str, OutageLog] = {}
+"""The log of each periodic job that has ever failed, by the job's name."""
 
 
 async def restarting(work: Callable[[*Arguments], Awaitable[object]], *args: *Arguments) -> None:
     """Run `work` until it returns or is cancelled. If it raises, log the error and run it again."""
     pause = _FIRST_PAUSE
+    failures = OutageLog(_log, None)
     while True:
         try:
             await work(*args)
@@ -33,7 +38,7 @@ async def restarting(work: Callable[[*Arguments], Awaitable[object]], *args: *Ar
             # `CancelledError`. The work must then end, not restart.
             if (task := asyncio.current_task()) is not None and task.cancelling():
                 raise
-            _report(work, error)
+            failures.error(_FAILED, task=_name(work), exc_info=error)
         else:
             return
         await asyncio.sleep(pause)
@@ -49,9 +54,12 @@ def surviving(work: object) -> Iterator[None]:
     try:
         yield
     except Exception as error:  # noqa: BLE001 - the job must survive any error
-        _report(work, error)
+        failures = _periodic_failures.setdefault(_name(work), OutageLog(_log, None))
+        failures.error(_FAILED, task=_name(work), exc_info=error)
+    else:
+        if _name(work) in _periodic_failures:
+            _periodic_failures[_name(work)].end()
 
 
-def _report(work: object, error: Exception) -> None:
-    name = getattr(work, "__qualname__", type(work).__name__)
-    _log.error("a background task failed, and is restarted", task=name, exc_info=error)
+def _name(work: object) -> str:
+    return getattr(work, "__qualname__", type(work).__name__)

@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 from ciphermq._common import limits
 from ciphermq._common.clock import SteadyClock, now_ms
-from ciphermq._common.telemetry import get_logger
+from ciphermq._common.telemetry import OutageLog, get_logger
 from ciphermq.amqp.expiry import ExpiryWatch
 from ciphermq.amqp.records import BrokerRecords, FolderRecords, RecordSource, source_of
 from ciphermq.client.environment import load_identity
@@ -34,6 +34,8 @@ from ciphermq.errors import (
 )
 from ciphermq.protocol import grouprecord, ids
 from ciphermq.protocol.envelope import ReceiverRef
+
+_NOT_RENEWED = "a key record can't be renewed"
 
 _log = get_logger("amqp")
 
@@ -71,7 +73,9 @@ class Directory:
         """
         self.expiry = ExpiryWatch(identity, exported=not isinstance(source, BrokerRecords))
         self._source = source
-        self._renewal_failing = False
+        self._export_outage = OutageLog(_log, "the exported key record is renewed again")
+        self._record_outage = OutageLog(_log, "key records can be renewed again")
+        self._crl_outage = OutageLog(_log, "CRLs can be fetched again")
         self._state_failing = False
         self._known: dict[str, _CachedRecord] = {}
         self._clock = SteadyClock()  # this clock also runs while the machine is suspended
@@ -130,16 +134,14 @@ class Directory:
             if self._source.renew_own_record(self.identity):
                 _log.info("renewed the exported key record", name=name)
         except (CipherMQError, OSError) as error:
-            if not self._renewal_failing:
-                _log.warning(
-                    "the exported key record can't be renewed here",
-                    name=name,
-                    reason=str(error),
-                    remedy="run `ciphermq keys export` again where the folder can be written",
-                )
-            self._renewal_failing = True
+            self._export_outage.warning(
+                "the exported key record can't be renewed here",
+                name=name,
+                reason=str(error),
+                remedy="run `ciphermq keys export` again where the folder can be written",
+            )
         else:
-            self._renewal_failing = False
+            self._export_outage.end()
 
     def refresh_groups(self) -> None:
         """Fetch the records of the cached groups again, to notice when a member is removed.
@@ -149,20 +151,25 @@ class Directory:
         time.
         """
         for name, known in self._known.copy().items():
+            if not ids.group_owner(name):
+                continue
             try:
-                if ids.group_owner(name) and (record := self._source.record(name)) != known.record:
+                if (record := self._source.record(name)) != known.record:
                     self._accept(name, record, self._clock())
             except UnknownReceiver:
                 continue  # the group was deleted; that is reported if it is used again
             except CipherMQError as error:
-                _log.warning("a key record can't be renewed", name=name, reason=str(error))
+                self._record_outage.warning(_NOT_RENEWED, name=name, reason=str(error))
+            else:
+                self._record_outage.end()
 
     def _install_crls(self) -> None:
         try:
             found = self._source.revocation_lists()
         except CipherMQError as error:
-            _log.warning("newer CRLs can't be fetched", reason=str(error))
+            self._crl_outage.warning("newer CRLs can't be fetched", reason=str(error))
             return
+        self._crl_outage.end()
         for der in found:
             try:
                 self.identity.install_crl(der)
@@ -283,8 +290,9 @@ class Directory:
         except CipherMQError as error:
             # The source is unavailable, so use the cached record, but verify it again. Otherwise an
             # attacker who can block the source could keep a revoked key in use.
-            _log.warning("a key record can't be renewed", name=name, reason=str(error))
+            self._record_outage.warning(_NOT_RENEWED, name=name, reason=str(error))
             return self._accept(name, known.record, known.fetched_ms)
+        self._record_outage.end()
         return self._accept(name, record, self._clock())
 
     def _fetch(self, name: str) -> _CachedRecord:

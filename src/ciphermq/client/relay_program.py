@@ -10,17 +10,15 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections import deque
 from contextlib import AsyncExitStack, suppress
 from typing import Any
 
 from ciphermq._common import greenlets, limits
 from ciphermq._common.signals import stopping_on_signals
-from ciphermq._common.telemetry import get_logger
+from ciphermq._common.telemetry import OutageLog, get_logger
 from ciphermq.client.client import Client
 from ciphermq.client.connecting import connect
 from ciphermq.client.connection.backoff import Backoff
-from ciphermq.client.connection.reconnect import REASONS_REMEMBERED
 from ciphermq.client.identity.identity import Identity
 from ciphermq.client.outbox.base import OutboxBase
 from ciphermq.client.outbox.relay.monitoring import monitoring
@@ -71,14 +69,12 @@ def run_relay(
 async def _wait_for_broker(url: str | None, identity: Identity | None, limit: float) -> Client:
     """Connect, and retry forever, even after a TLS handshake that times out."""
     backoff = Backoff()
-    logged: deque[str] = deque(maxlen=REASONS_REMEMBERED)
+    outage = OutageLog(_log, None)
     while True:
         try:
             return await connect(url, identity=identity, wait=math.inf, request_timeout=limit)
         except TlsFailed as error:
             if not error.temporary:
                 raise
-            if (reason := str(error)) not in logged:
-                _log.warning("waiting for the broker", reason=reason)
-                logged.append(reason)
+            outage.warning("waiting for the broker", reason=str(error))
         await asyncio.sleep(backoff.next())

@@ -8,7 +8,7 @@ import socket
 from collections.abc import Callable, Iterable
 from typing import Final
 
-from ciphermq._common.telemetry import get_logger
+from ciphermq._common.telemetry import OutageLog, get_logger
 from ciphermq.proxy import limits
 from ciphermq.proxy.addresses import OUT_OF_RESOURCES, Address
 from ciphermq.proxy.model import Listener
@@ -50,6 +50,7 @@ class Acceptor:
         # Keep one file descriptor in reserve. When descriptors run out, `_pause` closes it, so that
         # the worker can still open one file.
         self._spare: int | None = os.open(os.devnull, os.O_RDONLY)
+        self._outage = OutageLog(_log, None)
         self.refused = 0
         """How many times the worker has paused accepting connections for lack of resources."""
 
@@ -126,7 +127,7 @@ class Acceptor:
             for sock in sockets:
                 self._loop.remove_reader(sock.fileno())
         self._resume = self._loop.call_later(PROXY_ACCEPT_PAUSE, self._again)
-        _log.error(
+        self._outage.error(
             "no new connections are accepted until descriptors are free",
             reason=reason,
             sessions=self._held(),
@@ -144,6 +145,7 @@ class Acceptor:
         if self._held() >= self._most:
             self._resume = self._loop.call_later(PROXY_ACCEPT_PAUSE, self._again)
             return
+        self._outage.end()
         _log.info("new connections are accepted again", sessions=self._held())
         for listener, sockets in self._sockets.items():
             for sock in sockets:

@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Final
 
-from ciphermq._common.telemetry import get_logger
+from ciphermq._common.telemetry import OutageLog, get_logger
 
 Stamp = tuple[int, int, int, int]
 
@@ -44,6 +44,7 @@ class Reloader(ABC):
 
         Ends when cancelled.
         """
+        outage = OutageLog(_log, f"{self._what} can be checked again")
         while True:
             try:
                 async with asyncio.timeout(None if seconds == _NEVER else seconds):
@@ -55,8 +56,10 @@ class Reloader(ABC):
             try:
                 if await self._reload_if_new(requested=requested):
                     await changed()
-            except Exception:  # noqa: BLE001  (an error here must not end the watching)
-                _log.error(f"{self._what} could not be checked", exc_info=True)
+            except Exception as error:  # noqa: BLE001  (an error here must not end the watching)
+                outage.error(f"{self._what} could not be checked", exc_info=error)
+            else:
+                outage.end()
 
 
 def stamp(path: Path | None) -> Stamp | None:

@@ -9,14 +9,13 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections import deque
 from collections.abc import Awaitable, Callable
 from typing import Final, TypeVar
 
 from ciphermq._common import clock
-from ciphermq._common.telemetry import get_logger
+from ciphermq._common.telemetry import OutageLog, get_logger
 from ciphermq.client.connection.backoff import Backoff
-from ciphermq.client.connection.reconnect import REASONS_REMEMBERED, is_outage
+from ciphermq.client.connection.reconnect import is_outage
 from ciphermq.client.database import failures
 from ciphermq.errors import (
     CipherMQError,
@@ -88,11 +87,11 @@ async def retrying(
     such an error, to confirm that the error is permanent.
     """
     backoff = Backoff()
-    logged: deque[str] = deque(maxlen=REASONS_REMEMBERED)
+    outage = OutageLog(_log, f"the service no longer waits for {what}")
     confirms_until = -math.inf
     while True:
         try:
-            return await step()
+            result = await step()
         except Exception as error:
             # Clean-up code may have replaced a `CancelledError` with this error. A cancelled task
             # must not retry.
@@ -103,9 +102,10 @@ async def retrying(
                 if not (confirms and _may_be_of_connection(error)) or now < confirms_until:
                     raise
                 confirms_until = now + _CONFIRMATION
-            if (reason := failures.reason(error)) not in logged:
-                _log.warning(f"the service waits for {what}", reason=reason)
-                logged.append(reason)
+            outage.warning(f"the service waits for {what}", reason=failures.reason(error))
+        else:
+            outage.end()
+            return result
         await asyncio.sleep(backoff.next())
 
 

@@ -11,7 +11,7 @@ import asyncio
 from typing import Final
 
 from ciphermq._common import arguments, clock
-from ciphermq._common.telemetry import get_logger
+from ciphermq._common.telemetry import OutageLog, get_logger
 from ciphermq.client.outbox.options import SendOptions
 from ciphermq.client.receiving.inbox_base import STORE_PRUNE
 from ciphermq.client.sending.outgoing import due_ms
@@ -54,16 +54,18 @@ async def keep_pruning(database: ServiceDatabase, remember: float) -> None:
     cancelled. After a failure, the service goes on and the prune is retried later.
     """
     remember = min(remember, clock.source.time())  # infinity can't be stored in a column
+    outage = OutageLog(_log, "the service prunes its Inbox again")
     while True:
         try:
             await _prune(database, remember)
         except CipherMQError as error:
-            _log.warning(
+            outage.warning(
                 "the service can't prune its Inbox's old entries, and tries again later",
                 reason=str(error),
             )
             await asyncio.sleep(_RETRY)
         else:
+            outage.end()
             await asyncio.sleep(STORE_PRUNE)
 
 

@@ -8,19 +8,15 @@ is back.
 from __future__ import annotations
 
 import asyncio
-import math
 from typing import Final
 
-from ciphermq._common import clock
-from ciphermq._common.telemetry import get_logger
+from ciphermq._common.telemetry import OutageLog, get_logger
 from ciphermq._common.threads import in_daemon_thread
 from ciphermq.client.client import Client
 from ciphermq.errors import TokenAway, TokenError
 
 _CHECK_INTERVAL: Final = 2.0
 """Seconds between checks. A check uses no private key, so nobody has to touch the token."""
-
-_WARNING_INTERVAL: Final = 60.0
 
 _log = get_logger("client.token")
 
@@ -44,8 +40,8 @@ class TokenWatch:
         return None
 
     async def run(self) -> None:
-        """Check the token until cancelled, and warn regularly while it can't be used."""
-        warned_at = -math.inf
+        """Check the token until cancelled, and warn while it can't be used."""
+        outage = OutageLog(_log, "the service can use its hardware token again")
         while True:
             try:
                 await in_daemon_thread(self._identity.check_token)
@@ -54,8 +50,8 @@ class TokenWatch:
             else:
                 self._failure = ""
             self._is_checked = True
-            now = clock.source.monotonic()
-            if (reason := self.why_unusable()) and now - warned_at >= _WARNING_INTERVAL:
-                warned_at = now
-                _log.warning("the service is not ready", reason=reason)
+            if reason := self.why_unusable():
+                outage.warning("the service is not ready", reason=reason)
+            else:
+                outage.end()
             await asyncio.sleep(_CHECK_INTERVAL)

@@ -19,7 +19,7 @@ from typing import Any
 from cryptography import x509
 
 from ciphermq._common import clock, limits
-from ciphermq._common.telemetry import get_logger
+from ciphermq._common.telemetry import OutageLog, get_logger
 from ciphermq.crypto.pki import crl_merge, pem
 from ciphermq.crypto.pki.crl import RevocationList
 from ciphermq.errors import CipherMQError, RevocationListStale
@@ -43,6 +43,7 @@ class CrlReloadingContext(ssl.SSLContext):
     """The CRLs, in DER, that are in use and have been loaded into OpenSSL."""
     _next_check: float
     _next_warning: float
+    _outage: OutageLog
 
     def follow(self, path: Path, authority: Path, set_aside: Path | None = None) -> None:
         """Start watching `path` for newer CRLs of the CAs in the file `authority`.
@@ -51,6 +52,7 @@ class CrlReloadingContext(ssl.SSLContext):
         file, in which an identity keeps CRLs that are dated in the future.
         """
         self._path = path
+        self._outage = OutageLog(_log, None)
         self._authorities = x509.load_pem_x509_certificates(authority.read_bytes())
         self._postdated_path, self._in_files = set_aside, {}
         self._crls, self._loaded = (), set()
@@ -75,18 +77,23 @@ class CrlReloadingContext(ssl.SSLContext):
         """Load any new CRLs from the file. Once a day, also warn of CRLs that expire soon."""
         now = time.monotonic()
         self._next_check = now + limits.TRUST_POLL
-        found = self._read(self._path)
+        faults: list[str] = []
+        found = self._read(self._path, faults)
         # On the first call, `_crls` is empty. Then treat all of the file's CRLs as being in use,
         # whatever their dates, because the creator of the context has already loaded them into
         # OpenSSL.
         used = self._crls or found
         if self._postdated_path is not None and os.path.exists(self._postdated_path):  # noqa: PTH110
-            found = found + self._read(self._postdated_path)
+            found = found + self._read(self._postdated_path, faults)
         self._crls = crl_merge.merge(used, found, clock.now_ms())
         try:
             self._load()
         except OSError as error:
-            _log.warning(f"{self._path} was not loaded, and the old CRL stays in use: {error}")
+            faults.append(f"{self._path} was not loaded, and the old CRL stays in use: {error}")
+        for fault in faults:
+            self._outage.warning(fault)
+        if not faults:
+            self._outage.end()
         if now >= self._next_warning:
             self._next_warning = now + limits.DAY
             self._warn()
@@ -95,8 +102,11 @@ class CrlReloadingContext(ssl.SSLContext):
         """Return the CRLs in use. They come from the CRL file, or the file of future-dated CRLs."""
         return self._crls
 
-    def _read(self, path: Path) -> list[RevocationList]:
-        """Return the file's CRLs, which are parsed only when it has changed."""
+    def _read(self, path: Path, faults: list[str]) -> list[RevocationList]:
+        """Return the file's CRLs, which are parsed only when it has changed.
+
+        A failure is added to `faults`.
+        """
         seen, crls = self._in_files.get(path, (None, []))
         try:
             if (stamp := _stamp(path)) != seen:
@@ -106,7 +116,7 @@ class CrlReloadingContext(ssl.SSLContext):
                 crls = self._parse(path)
                 self._in_files[path] = stamp, crls
         except (OSError, CipherMQError) as error:
-            _log.warning(f"{path} was not loaded, and the old CRL stays in use: {error}")
+            faults.append(f"{path} was not loaded, and the old CRL stays in use: {error}")
         return crls
 
     def _parse(self, path: Path) -> list[RevocationList]:

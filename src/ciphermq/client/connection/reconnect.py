@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections import deque
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import suppress
 from typing import Final, Protocol
@@ -20,7 +19,7 @@ from typing import Final, Protocol
 from ciphermq._common import limits
 from ciphermq._common.background import restarting
 from ciphermq._common.clock import RemoteClock
-from ciphermq._common.telemetry import get_logger
+from ciphermq._common.telemetry import OutageLog, get_logger
 from ciphermq.client.affinity import Affinity
 from ciphermq.client.connection.backoff import Backoff
 from ciphermq.client.connection.broker_connection import BrokerConnection
@@ -39,13 +38,6 @@ from ciphermq.errors import (
 
 RETIRE_POLL: Final = 0.05  # limit
 """How often a client checks whether a replaced connection has all its answers."""
-
-REASONS_REMEMBERED: Final = 16
-"""How many failure reasons a reconnecting client remembers, so that it logs each only once.
-
-Remembering only the last reason is not enough: a URL may name several servers, which are tried in
-random order, and each may fail for a different reason.
-"""
 
 _CLOCK_READING_INTERVAL: Final = 2.0
 """The fewest seconds between two reconnections that only serve to read the broker's clock."""
@@ -120,6 +112,7 @@ class ReconnectingConnection:
         self._close_timeout = close_timeout
         self._loop = asyncio.get_running_loop()
         self._backoff = Backoff()
+        self._outage = OutageLog(_user_log, "connected to the broker again")
         self._current: BrokerConnection | None = None
         self._retiring: dict[BrokerConnection, asyncio.Task[None]] = {}
         self._changed = asyncio.Event()
@@ -359,7 +352,6 @@ class ReconnectingConnection:
             return None
 
     async def _open_with_retries(self) -> BrokerConnection:
-        logged: deque[str] = deque(maxlen=REASONS_REMEMBERED)
         while True:
             await asyncio.sleep(self._backoff.next() if self._backoff.attempts else 0.0)
             try:
@@ -368,17 +360,10 @@ class ReconnectingConnection:
                 self._last_error = error
                 if not self._backoff.attempts:
                     self._backoff.next()
-                reason = str(error)
-                if reason not in logged:
-                    # An outage can last for hours, so each reason is logged only once.
-                    event = (
-                        "waiting for the broker" if is_outage(error) else "no connection, retrying"
-                    )
-                    _user_log.warning(event, url=self.url, reason=reason)
-                    logged.append(reason)
+                event = "waiting for the broker" if is_outage(error) else "no connection, retrying"
+                self._outage.warning(event, url=self.url, reason=str(error))
             else:
-                if logged:
-                    _user_log.warning("connected to the broker again", url=self.url)
+                self._outage.end(url=self.url)
                 return connection
 
     def _adopt(self, connection: BrokerConnection) -> None:

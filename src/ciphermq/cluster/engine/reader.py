@@ -23,7 +23,7 @@ from aiormq.abc import DeliveredMessage
 from aiormq.exceptions import ChannelClosed, ChannelNotFoundEntity
 
 from ciphermq._common.limits import MIB, V1_WINDOW
-from ciphermq._common.telemetry import get_logger
+from ciphermq._common.telemetry import OutageLog, get_logger
 from ciphermq.cluster.engine.acked import AckedBatches
 from ciphermq.cluster.engine.connections import FAILURES, ClusterConnection, close_channel
 from ciphermq.cluster.engine.messages import BatchState
@@ -384,7 +384,7 @@ class QueueReader:
             self._start(self._adjust())
 
     async def _adjust(self) -> None:
-        logged = False
+        outage = OutageLog(_log, "a queue can be read again", queue=self.name)
         while self._adjusting and not self.closed:
             self._adjusting = False
             try:
@@ -393,10 +393,11 @@ class QueueReader:
             except NotFound:
                 return
             except (Refused, *FAILURES) as error:
-                if not logged:  # log only once, because this can go on for hours
-                    _log.warning("a queue can't be read now", queue=self.name, reason=str(error))
-                logged = self._adjusting = True
+                outage.warning("a queue can't be read now", reason=str(error))
+                self._adjusting = True
                 await asyncio.sleep(_RETRY_DELAY)
+            else:
+                outage.end()
 
     def _wanted(self) -> int:
         """Return how many batches to prefetch from RabbitMQ for the client's consumers.
@@ -766,6 +767,7 @@ class QueueReader:
 
     async def _leave(self) -> None:
         loop = asyncio.get_running_loop()
+        outage = OutageLog(_log, "prefetched messages are requeued", queue=self.name)
         while not self.closed:
             await asyncio.sleep(max(_RETRY_DELAY, self._used + _LINGER - loop.time()))
             holds_nothing = not (self.queue.messages or self._consumers)
@@ -775,11 +777,10 @@ class QueueReader:
                 continue
             try:
                 if await self._on_idle(self):
+                    outage.end()
                     return
             except (Refused, *FAILURES) as error:
-                _log.warning(
-                    "prefetched messages can't be requeued now", queue=self.name, reason=str(error)
-                )
+                outage.warning("prefetched messages can't be requeued now", reason=str(error))
         self._leaving = False
 
     async def close(self) -> None:

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any, Final, TypeVar
 
-from ciphermq._common.telemetry import get_logger
+from ciphermq._common.telemetry import OutageLog, get_logger
 from ciphermq.cluster.engine.connections import end_tasks
 from ciphermq.errors import Unavailable
 
@@ -23,6 +23,7 @@ class EngineTasks:
     def __init__(self) -> None:
         self._awaited: set[asyncio.Task[Any]] = set()
         self._cancelled: set[asyncio.Task[Any]] = set()
+        self._outage = OutageLog(_log, "RabbitMQ and PostgreSQL answer again")
         self.running = False
         """Whether the engine is running. Failed work is retried only while it is."""
 
@@ -47,19 +48,19 @@ class EngineTasks:
 
     async def until_done(self, work: Callable[[], Awaitable[T]]) -> T:
         """Retry `work` for as long as it raises `Unavailable` and the engine is running."""
-        logged = False
         while True:
             try:
-                return await work()
+                result = await work()
             except Unavailable as error:
                 if not self.running:
                     raise
-                if not logged:  # log only once, because this can go on for hours
-                    _log.warning(
-                        "RabbitMQ or PostgreSQL is unavailable: retrying", reason=str(error)
-                    )
-                    logged = True
+                self._outage.warning(
+                    "RabbitMQ or PostgreSQL is unavailable: retrying", reason=str(error)
+                )
                 await asyncio.sleep(_RETRY_DELAY)
+            else:
+                self._outage.end()
+                return result
 
     async def finish(self) -> None:
         """Wait for the tasks that `track` has started."""

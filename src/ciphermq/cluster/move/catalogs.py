@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from typing import Final
 
-from ciphermq._common.telemetry import get_logger
+from ciphermq._common.telemetry import OutageLog, get_logger
 from ciphermq.errors import CatalogError, KeyRecordRolledBack
 from ciphermq.server.catalog import PostgresCatalog, SqliteCatalog
 
@@ -39,7 +39,8 @@ async def copy_metadata(source: SqliteCatalog, target: PostgresCatalog) -> None:
 
     While the database is unavailable, this waits for it.
     """
-    group, failed = 0, False
+    group = 0
+    outage = OutageLog(_log, "the metadata is copied")
     while True:
         try:
             name = await source.name()
@@ -47,9 +48,8 @@ async def copy_metadata(source: SqliteCatalog, target: PostgresCatalog) -> None:
                 await target.merge(name, group + 1, rows)
                 group += 1
         except CatalogError as error:
-            if not failed:
-                _log.warning("metadata can't be copied for now", reason=str(error))
-            failed = True
+            outage.warning("metadata can't be copied for now", reason=str(error))
             await asyncio.sleep(_RETRY_DELAY)
         else:
+            outage.end()
             return

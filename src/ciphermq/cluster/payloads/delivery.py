@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import suppress
 from typing import Any, Final
 
-from ciphermq._common.telemetry import get_logger
+from ciphermq._common.telemetry import OutageLog, get_logger
 from ciphermq.cluster.catalog.payloads import PayloadState, PostgresPayloads
 from ciphermq.cluster.engine.catalog_errors import available
 from ciphermq.cluster.engine.deliveries.delivered import DeliveredBatches, Origin
@@ -196,7 +196,8 @@ class PayloadDelivery:
     async def watch(self) -> None:
         """Regularly delete unneeded chunks and count the stored payloads, until cancelled."""
         loop = asyncio.get_running_loop()
-        clean_at, logged = loop.time(), False
+        clean_at = loop.time()
+        outage = OutageLog(_log, "large payloads can be cleaned up again")
         while True:
             try:
                 if self._wake.is_set() or loop.time() >= clean_at:
@@ -204,11 +205,9 @@ class PayloadDelivery:
                     clean_at = loop.time() + _CLEAN_INTERVAL
                     await self._clean()
                 self._totals = await available(self._store.totals())
-                logged = False
+                outage.end()
             except Refused as error:
-                if not logged:  # log only once, because this can go on for hours
-                    _log.warning("large payloads can't be cleaned up now", reason=str(error))
-                logged = True
+                outage.warning("large payloads can't be cleaned up now", reason=str(error))
             with suppress(TimeoutError):
                 async with asyncio.timeout(_COUNT_INTERVAL):
                     await self._wake.wait()

@@ -12,7 +12,7 @@ from functools import partial
 from hashlib import sha256
 from typing import Final
 
-from ciphermq._common.telemetry import get_logger
+from ciphermq._common.telemetry import OutageLog, get_logger
 from ciphermq.cluster.catalog.v1_published import MessageKey, PostgresV1Published, V1Digest
 from ciphermq.cluster.engine.publisher import ConfirmedPublisher
 from ciphermq.cluster.payloads.sequencer import PublishSequencer, done
@@ -50,6 +50,7 @@ class V1Publishes:
         self._unsaved: dict[MessageKey, tuple[V1Digest, asyncio.Future[None]]] = {}
         self._tasks: dict[str, asyncio.Task[None]] = {}
         self._cool_down_until = self._next_prune = 0.0
+        self._outage = OutageLog(_log, "duplicates of 1.x messages are detected again")
 
     def publish(self, publish: PublishRequest) -> asyncio.Task[Published]:
         """Publish a message unless it is a duplicate. Each client's messages keep their order."""
@@ -120,6 +121,8 @@ class V1Publishes:
                     await self._prune()
                 except CatalogError as error:
                     self._failed(error)
+                else:
+                    self._outage.end()
             for _, future in stored.values():
                 future.set_result(None)
 
@@ -133,7 +136,7 @@ class V1Publishes:
         return asyncio.get_running_loop().time() >= self._cool_down_until
 
     def _failed(self, error: CatalogError) -> None:
-        _log.warning("duplicates of 1.x messages may be stored for now", reason=str(error))
+        self._outage.warning("duplicates of 1.x messages may be stored for now", reason=str(error))
         self._cool_down_until = asyncio.get_running_loop().time() + _COOL_DOWN
 
 

@@ -11,7 +11,7 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Final
 
-from ciphermq._common.telemetry import get_logger
+from ciphermq._common.telemetry import OutageLog, get_logger
 from ciphermq.cluster.engine.connections import FAILURES
 from ciphermq.cluster.engine.reader import QueueReader, QueueReaders
 from ciphermq.errors import Refused
@@ -31,6 +31,7 @@ async def share_sealed(
     Those clients can't read them. The batches are requeued only if other clients consume the queue
     too.
     """
+    outage = OutageLog(_log, "messages can be requeued again")
     while True:
         await asyncio.sleep(_INTERVAL)
         for reader in readers:
@@ -41,4 +42,6 @@ async def share_sealed(
                 try:
                     await requeue_sealed(reader)
                 except (Refused, *FAILURES) as error:
-                    _log.warning("messages can't be requeued now", reason=str(error))
+                    outage.warning("messages can't be requeued now", reason=str(error))
+                else:
+                    outage.end()

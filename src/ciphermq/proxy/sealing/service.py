@@ -7,7 +7,7 @@ import ipaddress
 from collections.abc import Mapping
 
 from ciphermq._common.clock import now_ms
-from ciphermq._common.telemetry import get_logger
+from ciphermq._common.telemetry import OutageLog, get_logger
 from ciphermq._common.threads import in_thread
 from ciphermq.amqp.directory import Directory, open_directory
 from ciphermq.errors import CipherMQError, ConfigError, SessionRefused
@@ -45,6 +45,7 @@ class SealingService:
         self.rules: dict[str, VhostRules] = {}
         self.directory: Directory | None = None
         self._error: CipherMQError | None = None
+        self._outage = OutageLog(_log, "the identity is reloaded again")
         self.warned: set[str] = set() if former is None else former.warned
         """The virtual hosts for which a warning about unencrypted sessions has been logged."""
         if not settings.identity:
@@ -91,7 +92,9 @@ class SealingService:
             else:
                 await in_thread(self.directory.refresh)
         except CipherMQError as error:
-            _log.warning("the identity can't be reloaded", reason=str(error))
+            self._outage.warning("the identity can't be reloaded", reason=str(error))
+        else:
+            self._outage.end()
         if self.directory is not None:
             await in_thread(self.directory.refresh_groups)
             await in_thread(self.directory.check_expiry, self._record_names(self.directory))

@@ -12,7 +12,7 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping, Sequen
 from typing import NamedTuple
 
 from ciphermq._common.background import restarting
-from ciphermq._common.telemetry import get_logger
+from ciphermq._common.telemetry import OutageLog, get_logger
 from ciphermq.errors import ProxyError
 from ciphermq.proxy.messages import Report, SealingExpiry
 from ciphermq.proxy.stats.counts import ProcessUsage, Snapshot, StatTotals
@@ -60,6 +60,7 @@ class Sampler:
         `own` returns the supervisor's own resource usage. `period` is the interval of `snapshots`,
         in seconds.
         """
+        self._outage = OutageLog(_log, "the statistics are collected again")
         self._ask = ask
         self._own = own
         self._period = period
@@ -144,12 +145,14 @@ class Sampler:
 
     async def _try_sample(self) -> Sample | None:
         try:
-            return await self.sample()
+            sample = await self.sample()
         except (ProxyError, OSError) as error:
             # A process without free descriptors can't even read its own usage. Log the error and
             # keep sampling, because all readers of the statistics wait for the next sample.
-            _log.error("the statistics can't be collected", reason=str(error))
+            self._outage.error("the statistics can't be collected", reason=str(error))
             return None
+        self._outage.end()
+        return sample
 
 
 def _between(before: Sample, now: Sample) -> Snapshot:

@@ -10,7 +10,7 @@ import sys
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, Final
 
-from ciphermq._common.telemetry import get_logger
+from ciphermq._common.telemetry import OutageLog, get_logger
 from ciphermq.errors import ChannelLost, ProxyError
 from ciphermq.proxy import limits
 from ciphermq.proxy.ipc import MessagePipe, socket_pair
@@ -136,6 +136,7 @@ class WorkerPool:
     async def _keep_running(self, member: _WorkerSlot, begun: asyncio.Future[None]) -> None:
         """Start a worker, and restart it whenever it dies."""
         loop = asyncio.get_running_loop()
+        failures = OutageLog(_log, None, worker=member.number + 1)
         while True:
             started = loop.time()
             try:
@@ -144,9 +145,11 @@ class WorkerPool:
                 if not begun.done():
                     begun.set_exception(ProxyError(f"A worker can't be started: {error}"))
                     return
-                _log.error("worker can't be started", worker=member.number + 1, reason=str(error))
+                failures.error("worker can't be started", reason=str(error))
                 self._kill(member)
+                has_served = False
             else:
+                has_served = True
                 if not begun.done():
                     begun.set_result(None)
                 elif member.process is not None:
@@ -155,7 +158,10 @@ class WorkerPool:
             if self._ending.is_set():
                 return
             self.restarts += 1
-            _log.error("worker died, and is restarted", worker=member.number + 1, how=how)
+            # A worker that was running has cut off its sessions, so its death is always news.
+            if has_served:
+                failures.end()
+            failures.error("worker died, and is restarted", how=how)
             self._on_death(member.number)
             if loop.time() - started < PROXY_WORKER_STEADY:
                 await asyncio.sleep(PROXY_WORKER_PAUSE)
