@@ -27,6 +27,12 @@ class StandIn(Protocol):
     async def add_async(self, db: object, message: OutgoingMessage, options: SendOptions) -> str:
         """See `ServiceDatabase.add_async`."""
 
+    def cancel(self, db: object, message_id: str) -> bool:
+        """See `ServiceDatabase.cancel`."""
+
+    async def cancel_async(self, db: object, message_id: str) -> bool:
+        """See `ServiceDatabase.cancel_async`."""
+
     def state(self, message_id: str) -> MessageState:
         """See `Service.state`."""
 

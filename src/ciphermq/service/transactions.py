@@ -4,6 +4,7 @@ transaction.
 
 from __future__ import annotations
 
+import inspect
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import (
     AbstractAsyncContextManager,
@@ -92,25 +93,28 @@ class ServiceTransaction:
 
 
 def db_first(method: F) -> F:
-    """Decorate a send method so that it raises a clear error if `db` is missing, comes second, or
-    is Flask-SQLAlchemy's extension object.
+    """Decorate a method that sends or cancels, so that it raises a clear error if `db` is missing,
+    comes second, or is Flask-SQLAlchemy's extension object.
     """
+    name = method.__name__
+    second = list(inspect.signature(method).parameters)[2]
+    others = "payload, to=…" if second == "payload" else second
 
     @wraps(method)
     def call(self: object, *args: Any, **kwargs: Any) -> object:
-        lacks_one = len(args) == 1 and "payload" not in kwargs
+        lacks_one = len(args) == 1 and second not in kwargs
         if lacks_one or (
             len(args) == 2 and is_of_database(args[1]) and not is_of_database(args[0])
         ):
             raise UsageError(
-                f"write `service.{method.__name__}(db, payload, to=…)`, with the handler's `db` or "
-                "that of `service.transaction()`"
+                f"write `service.{name}(db, {others})`, with the handler's `db` or that of "
+                "`service.transaction()`"
             )
         db = args[0] if args else kwargs.get("db")
         if hasattr(type(db), "init_app") and not is_of_database(db):  # a Flask extension
             raise UsageError(
                 "Flask-SQLAlchemy's `db` is not a session: write "
-                "`service.send(db.session, payload, to=…)`"
+                f"`service.{name.removesuffix('_async')}(db.session, {others})`"
             )
         return method(self, *args, **kwargs)
 

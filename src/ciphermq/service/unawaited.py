@@ -18,7 +18,7 @@ from typing import Any, TypeVar, cast
 from ciphermq.client.database import failures, private_attributes
 from ciphermq.errors import UsageError
 
-_Send = Coroutine[Any, Any, str]
+_Send = Coroutine[Any, Any, object]
 F = TypeVar("F", bound=Callable[..., _Send])
 
 
@@ -47,11 +47,13 @@ class _AsyncWork:
             _blocks[self._key] = self._outer
         if kind is not None:
             return
-        if not all(map(_has_ended, self.sends)):
-            raise UsageError(
-                "`send_async` was not awaited, so the transaction is rolled back: write `await` "
-                "before it, or call `send` in a plain function"
-            )
+        for send in self.sends:
+            if not _has_ended(send):
+                name = send.__qualname__.rpartition(".")[2]
+                raise UsageError(
+                    f"`{name}` was not awaited, so the transaction is rolled back: write `await` "
+                    f"before it, or call `{name.removesuffix('_async')}` in a plain function"
+                )
         if self.dropped:
             raise UsageError(
                 f"`{self.dropped}` was not awaited, so the transaction is rolled back: write "
@@ -66,7 +68,7 @@ work, because a framework may enter and leave a block in different contexts.
 
 
 def watched(method: F) -> F:
-    """Decorate an async send method, so that a call without `await` is noticed.
+    """Decorate `send_async` or `cancel_async`, so that a call without `await` is noticed.
 
     Each coroutine that the method returns is registered with the open `requiring_await` block for
     the call's `db`. On exit, that block raises if one of them has not finished.

@@ -25,6 +25,10 @@ INLINE_CHAIN: Final = 10_000  # limit
 """The longest chain of handlers that each send the next message, in one call of
 `InlineBroker.run_until_idle`. A longer chain is treated as an infinite loop."""
 
+_IN_TEST_TRANSACTION: Final = (
+    "If that is the test's own transaction, first call `use(service, database=connection)`"
+)
+
 
 class _InlineDelivery(NamedTuple):
     send: RecordedSend
@@ -45,6 +49,8 @@ class _InlineDelivery(NamedTuple):
     @property
     def has_ended(self) -> bool:
         """Whether this delivery is over, so that the next with the same ordering key may start."""
+        if self.send.is_cancelled:
+            return True
         outcome = self.copy.outcome
         return outcome is not None and not (outcome == "rejected" and self.send.holds_key)
 
@@ -67,6 +73,7 @@ class InlineDispatcher:
         self._groups = groups
         self._blocks = blocks
         self._seen = 0
+        self._seen_cancelled = 0
         self._numbers = count()
         self._by_key: dict[Hashable, deque[_InlineDelivery]] = {}
         self._next: list[tuple[int, int, _InlineDelivery]] = []
@@ -122,21 +129,42 @@ class InlineDispatcher:
         self._take_new(0)
         while self._next and self._next[0][0] <= clock.now_ms() + last_offset_ms:
             due_ms, _, delivery = heapq.heappop(self._next)
+            if delivery.send.is_cancelled:
+                continue
             queues.offset_ms += max(0, due_ms - queues.now_ms())
             try:
                 await self._handle(delivery)
             except Exception:
                 if not allow_errors:
                     raise
-            if delivery.has_ended:
-                waiting = self._by_key[delivery.key]
-                waiting.popleft()
-                if waiting:
-                    self._schedule(waiting[0])
+            self._advance(delivery.key)
             self._take_new(delivery.depth + 1)
         queues.offset_ms = last_offset_ms
 
+    def _advance(self, key: Hashable) -> None:
+        """Schedule an ordering key's next delivery, if the first one has ended."""
+        waiting = self._by_key.get(key)
+        if not (waiting and waiting[0].has_ended):
+            return
+        while waiting and waiting[0].has_ended:
+            waiting.popleft()
+        if waiting:
+            self._schedule(waiting[0])
+
+    def _take_cancellations(self) -> None:
+        new = self._queues.cancelled[self._seen_cancelled :]
+        self._seen_cancelled += len(new)
+        for job in filter(self._is_for_us, new):
+            sender, cancellation = job.sent.sender, job.standing_cancellation()
+            if cancellation is not None and not cancellation.is_committed:
+                raise AssertionError(
+                    f"a cancellation of {sender!r} is not committed: commit after `cancel`. "
+                    + _IN_TEST_TRANSACTION
+                )
+            self._advance((sender, job.queue_of(sender), job.order_key))
+
     def _take_new(self, depth: int) -> None:
+        self._take_cancellations()
         new = self._queues.sends[self._seen :]
         self._seen += len(new)
         for send in not_rolled_back([each for each in new if self._is_for_us(each)]):
@@ -149,8 +177,7 @@ class InlineDispatcher:
                 if not send.is_committed:
                     raise AssertionError(
                         f"a message of {send.sent.sender!r} is not committed: commit after `send`. "
-                        "If that is the test's own transaction, first call "
-                        "`use(service, database=connection)`"
+                        + _IN_TEST_TRANSACTION
                     )
                 waiting = self._by_key.setdefault(delivery.key, deque())
                 waiting.append(delivery)
@@ -172,6 +199,7 @@ class InlineDispatcher:
         for service in self._services:
             queue = send.queue_of(service.name)
             waits = queue in send.copies and send.copies[queue].outcome is None
+            waits = waits and not send.is_cancelled
             if waits and service.name in send.sent.to and queue not in found:
                 raise AssertionError(_no_handler(service, queue))
         return [each for each in found.values() if not each.has_ended]
@@ -190,6 +218,7 @@ class InlineDispatcher:
             return
         call = InlineCall(handler, service.database, send, copy)
         if (settlement := self._refusal(delivery)) is None:
+            copy.is_running = True
             try:
                 await service.call(
                     handler.function,
@@ -204,6 +233,7 @@ class InlineDispatcher:
                 self._count_failure(delivery)
                 raise
             finally:
+                copy.is_running = False
                 copy.deliveries += 1
             settlement = call.settlement
         about = f"the message of {send.sent.sender!r} for handler `{handler.name}`"

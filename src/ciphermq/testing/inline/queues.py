@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from datetime import UTC, datetime
-from typing import Literal
+from typing import Literal, TypeVar
 
 from ciphermq._common import clock, patterns
+from ciphermq.client.outbox.job_cancellation import CANCELLED_BY_SERVICE
 from ciphermq.client.outbox.options import Addition, SendOptions, single_body
 from ciphermq.client.outbox.outcomes import MessageState
 from ciphermq.client.outbox.resending import Receipts
@@ -16,6 +17,8 @@ from ciphermq.service.handlers import HandlerDefinition
 from ciphermq.testing.inline import marks
 from ciphermq.testing.inline.marks import CommitStatus, SendMark
 from ciphermq.testing.inline.sent import SentMessage
+
+W = TypeVar("W", bound="RecordedWrite")
 
 
 class QueuedCopy:
@@ -27,15 +30,44 @@ class QueuedCopy:
         self.due_ms = due_ms
         self.deliveries = 0
         self.failures = 0
+        self.is_running = False
         self.outcome: Literal["done", "rejected", "failed"] | None = None
 
 
-class RecordedSend:
+class RecordedWrite:
+    """A send or a cancellation, which takes effect only if its transaction commits."""
+
+    def __init__(self) -> None:
+        self.mark = SendMark(CommitStatus.COMMITTED)
+        self.is_in_test_transaction = False
+        """Whether the write was made inside the transaction that a test rolls back at its end."""
+        self.is_block_open: Callable[[], bool] = lambda: False
+        """Returns whether the transaction block in which the write was made is still open.
+
+        In production, the end of that block (Django's `atomic`, say) commits the write. Inside a
+        test's transaction the block is only a savepoint, so we treat its end as the commit.
+        """
+
+    @property
+    def is_committed(self) -> bool:
+        """Whether the write counts as committed.
+
+        A test's own transaction never commits. So a write inside that transaction counts as
+        committed once the application has left its own transaction block, such as Django's
+        `atomic`.
+        """
+        if self.mark.status is CommitStatus.OPEN:
+            return self.is_in_test_transaction and not self.is_block_open()
+        return self.mark.status is CommitStatus.COMMITTED
+
+
+class RecordedSend(RecordedWrite):
     """A message that a service has sent. The constructor checks and encodes it like an Outbox."""
 
     def __init__(
         self, sender: str, message: OutgoingMessage, options: SendOptions, offset_ms: int
     ) -> None:
+        super().__init__()
         addition = options.checked(Receipts(), message.sent_ms)
         self.opened = body.decode(single_body(message).data)
         self.batch_id = ids.new_batch_id(message.sent_ms)
@@ -47,15 +79,8 @@ class RecordedSend:
         self.expires_ms = addition.expires_ms and addition.expires_ms + offset_ms
         named = () if sent.exchange else map(self.queue_of, sent.to)
         self.copies = {queue: QueuedCopy(self.due_ms) for queue in named}
-        self.mark = SendMark(CommitStatus.COMMITTED)
-        self.is_in_test_transaction = False
-        """Whether the message was sent inside the transaction that a test rolls back at its end."""
-        self.is_block_open: Callable[[], bool] = lambda: False
-        """Returns whether the transaction block in which the message was sent is still open.
-
-        In production, the end of that block (Django's `atomic`, say) commits the message. Inside a
-        test's transaction the block is only a savepoint, so we treat its end as the commit.
-        """
+        self.cancellation: RecordedWrite | None = None
+        """The latest successful call of `Service.cancel`, which may have been rolled back."""
 
     def queue_of(self, receiver: str) -> str:
         """Return the queue in which `receiver` gets the message, if no exchange routes it."""
@@ -80,6 +105,8 @@ class RecordedSend:
         marks.refresh([self.mark])
         if not (sent.to and self.has_receipts and self.is_committed):
             return MessageState(sent.id, "unknown")
+        if self.is_cancelled:
+            return MessageState(sent.id, "failed", code="cancelled", detail=CANCELLED_BY_SERVICE)
         if owing := [name for name in sent.to if self.copies[self.queue_of(name)].outcome is None]:
             return MessageState(sent.id, "waiting", owing=tuple(owing))
         outcomes = {copy.outcome for copy in self.copies.values()}
@@ -87,17 +114,26 @@ class RecordedSend:
             return MessageState(sent.id, "failed", code="expired")
         return MessageState(sent.id, "rejected" if "rejected" in outcomes else "done")
 
-    @property
-    def is_committed(self) -> bool:
-        """Whether the send counts as committed.
+    def standing_cancellation(self) -> RecordedWrite | None:
+        """Return the job's cancellation, or None if there is none or it was rolled back."""
+        if self.cancellation is None or not not_rolled_back([self.cancellation]):
+            return None
+        return self.cancellation
 
-        A test's own transaction never commits. So a send inside that transaction counts as
-        committed once the application has left its own transaction block, such as Django's
-        `atomic`.
-        """
-        if self.mark.status is CommitStatus.OPEN:
-            return self.is_in_test_transaction and not self.is_block_open()
-        return self.mark.status is CommitStatus.COMMITTED
+    @property
+    def is_cancelled(self) -> bool:
+        """Whether the job has a committed cancellation."""
+        cancellation = self.standing_cancellation()
+        return cancellation is not None and cancellation.is_committed
+
+    def can_be_cancelled(self, service: str, now_ms: int) -> bool:
+        """Return whether this is a delayed or paused job that `service` has sent to itself."""
+        if not (self.has_receipts and self.sent.sender == service and self.sent.to == (service,)):
+            return False
+        copy = self.copies[self.queue_of(service)]
+        if copy.outcome or copy.is_running or not (copy.deliveries or copy.due_ms > now_ms):
+            return False
+        return bool(not_rolled_back([self])) and self.standing_cancellation() is None
 
 
 class InlineQueues:
@@ -106,6 +142,8 @@ class InlineQueues:
     def __init__(self) -> None:
         self.sends: list[RecordedSend] = []
         self.by_id: dict[str, RecordedSend] = {}
+        self.cancelled: list[RecordedSend] = []
+        """The job of each successful call of `Service.cancel`, oldest first."""
         self.offset_ms = 0
         """How far the test has advanced the broker's clock."""
 
@@ -124,12 +162,12 @@ class InlineQueues:
         return send.sent.id
 
 
-def not_rolled_back(sends: list[RecordedSend]) -> list[RecordedSend]:
-    """Return the sends whose transactions have not been rolled back, after asking their
+def not_rolled_back(writes: list[W]) -> list[W]:
+    """Return the writes whose transactions have not been rolled back, after asking their
     databases.
     """
-    marks.refresh(each.mark for each in sends)
-    return [each for each in sends if each.mark.status is not CommitStatus.ROLLED_BACK]
+    marks.refresh(each.mark for each in writes)
+    return [each for each in writes if each.mark.status is not CommitStatus.ROLLED_BACK]
 
 
 def _shown(

@@ -19,7 +19,7 @@ from ciphermq.protocol import ids
 from ciphermq.protocol.message import OutgoingMessage
 from ciphermq.service import handlers, stand_in
 from ciphermq.service.orm.sources import is_orm
-from ciphermq.service.orm.uncommitted_sends import note_send
+from ciphermq.service.orm.uncommitted_sends import note_cancellation, note_send
 from ciphermq.service.service import Service
 from ciphermq.service.transactions import ServiceTransaction
 from ciphermq.service.unawaited import requiring_await
@@ -27,7 +27,13 @@ from ciphermq.testing.engines import in_any_loop
 from ciphermq.testing.inline import django_transactions, sending
 from ciphermq.testing.inline.call_context import CallContext
 from ciphermq.testing.inline.database import InlineDatabase, is_connection
-from ciphermq.testing.inline.queues import InlineQueues, RecordedSend, not_rolled_back
+from ciphermq.testing.inline.marks import SendMark
+from ciphermq.testing.inline.queues import (
+    InlineQueues,
+    RecordedSend,
+    RecordedWrite,
+    not_rolled_back,
+)
 from ciphermq.testing.inline.sent import SentMessage
 from ciphermq.testing.inline.session_commits import require_commit
 from ciphermq.testing.inline.sqlite_marks import MarkTable
@@ -167,20 +173,46 @@ class InlineService:
 
     def _record(self, db: Any, send: RecordedSend) -> str:
         note_send(db)
+        self._watch_commit(db, send)
+        return self._queues.add(send)
+
+    def cancel(self, db: object, message_id: str) -> bool:
+        """See `ServiceDatabase.cancel`."""
+        return self._cancel(db, self._find(message_id), sending.mark(db))
+
+    async def cancel_async(self, db: object, message_id: str) -> bool:
+        """See `ServiceDatabase.cancel_async`."""
+        return self._cancel(db, self._find(message_id), await sending.mark_async(db))
+
+    def _find(self, message_id: str) -> RecordedSend | None:
+        return self._queues.by_id.get(ids.message_id(*ids.parse_message_id(message_id)))
+
+    def _cancel(self, db: object, job: RecordedSend | None, mark: SendMark) -> bool:
+        if job is None or not job.can_be_cancelled(self.name, self._queues.now_ms()):
+            return False
+        cancellation = RecordedWrite()
+        cancellation.mark = mark
+        note_cancellation(db)
+        self._watch_commit(db, cancellation)
+        job.cancellation = cancellation
+        self._queues.cancelled.append(job)
+        return True
+
+    def _watch_commit(self, db: Any, write: RecordedWrite) -> None:
+        """Tell `write` what counts as its commit if `db` is inside the test's transaction."""
         bound = sending.bound_connection(db)
         known = self.database.test_connection()
         if bound and not known and failures.library(self.database.where) == "sqlalchemy":
             self.use(bound)  # on another connection, handlers would not see the test's rows
         if sending.is_django(db):
-            send.is_in_test_transaction = db.in_atomic_block and db.commit_on_exit
-            send.is_block_open = django_transactions.watch_own_block(db)
+            write.is_in_test_transaction = db.in_atomic_block and db.commit_on_exit
+            write.is_block_open = django_transactions.watch_own_block(db)
         else:
-            send.is_in_test_transaction = bool(bound) or sending.is_on(db, known)
-            send.is_block_open = self.database.watch_own_block()
+            write.is_in_test_transaction = bool(bound) or sending.is_on(db, known)
+            write.is_block_open = self.database.watch_own_block()
         if bound:
-            require_commit(db, send)
+            require_commit(db, write)
         self._sent_at = sending.engine_url(db) or self._sent_at
-        return self._queues.add(send)
 
     def state(self, message_id: str) -> MessageState:
         """See `Service.state`."""

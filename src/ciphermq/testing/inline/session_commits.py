@@ -9,14 +9,14 @@ from importlib import import_module
 from typing import Any, Final
 
 from ciphermq.testing.inline.marks import CommitStatus
-from ciphermq.testing.inline.queues import RecordedSend
+from ciphermq.testing.inline.queues import RecordedWrite
 from ciphermq.testing.inline.sending import session_of
 
 _UNCOMMITTED: Final = "ciphermq_inline_uncommitted"
 
 
-def require_commit(db: Any, send: RecordedSend) -> None:
-    """Count `send` as committed only after `db.commit()`.
+def require_commit(db: Any, write: RecordedWrite) -> None:
+    """Count a send or a cancellation as committed only after `db.commit()`.
 
     `db` is a session that is bound to the test's connection.
     """
@@ -28,8 +28,8 @@ def require_commit(db: Any, send: RecordedSend) -> None:
         listen = import_module("sqlalchemy.event").listen
         listen(session, "after_commit", _committed)
         listen(session, "after_transaction_end", _ended)
-    send.is_in_test_transaction = False
-    session.info[_UNCOMMITTED].append(send)
+    write.is_in_test_transaction = False
+    session.info[_UNCOMMITTED].append(write)
 
 
 def _commits_otherwise(session: object) -> bool:
@@ -45,23 +45,23 @@ def _commits_otherwise(session: object) -> bool:
     return "commit" in replaced and getattr(replaced["commit"], "__func__", None) is not own_commit
 
 
-def _take(session: Any) -> list[RecordedSend]:
-    sends: list[RecordedSend] = session.info.get(_UNCOMMITTED, [])
+def _take(session: Any) -> list[RecordedWrite]:
+    writes: list[RecordedWrite] = session.info.get(_UNCOMMITTED, [])
     session.info[_UNCOMMITTED] = []
-    return sends
+    return writes
 
 
 def _committed(session: Any) -> None:
     if not session.in_nested_transaction():
-        for send in _take(session):
-            send.is_in_test_transaction = True
+        for write in _take(session):
+            write.is_in_test_transaction = True
 
 
 def _ended(session: Any, transaction: Any) -> None:
     # After a commit, our `after_commit` listener has already emptied the session's list of
-    # uncommitted sends. So sends that are still listed when the outermost transaction ends were
+    # uncommitted writes. So writes that are still listed when the outermost transaction ends were
     # rolled back. The exception is a session that a service commits, where the `after_commit`
     # listeners run later than this function.
     if transaction.parent is None and not _commits_otherwise(session):
-        for send in _take(session):
-            send.mark.status = CommitStatus.ROLLED_BACK
+        for write in _take(session):
+            write.mark.status = CommitStatus.ROLLED_BACK

@@ -1,0 +1,77 @@
+"""Cancels a service's own job in the application's transaction, for `Service.cancel`.
+
+The cancellation marks the job's row of attempts, deletes its waiting row, and adds a failed entry.
+A rollback undoes all three. The application may keep its transaction open for long, so we don't
+take the relay's lock. In PostgreSQL, the others meet the locked rows like this:
+
+- A worker locks the row of attempts before each call of a delayed or paused job. So either the
+  cancellation sees that call and changes nothing, or the worker sees the cancellation. While the
+  transaction is open, the worker returns the job to the broker for a moment.
+- The relay and an operator's commands never wait long for either row.
+- A second cancellation of the job waits for the first one's transaction.
+
+Only the relay may change the table of ordering keys, so its check for ended messages frees the
+job's key.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from ciphermq._common import clock
+from ciphermq.client.database import attempt_rows
+from ciphermq.client.database.attempt_rows import AttemptRow, AttemptState
+from ciphermq.client.database.operations import Operation, Sql
+from ciphermq.protocol import ids
+
+CANCELLED_BY_SERVICE: Final = "the service cancelled this job"
+"""The `detail` of the job's failed entry."""
+
+
+def cancel(service: str, message_id: str) -> Operation[bool]:
+    """Cancel a delayed or paused job that `service` has sent to itself, and return True.
+
+    For any other message, change nothing and return False. In SQLite, the caller must hold the
+    write lock.
+    """
+    base, index = ids.parse_message_id(message_id)
+    # DISTINCT is needed because two transactions in PostgreSQL can both store a route.
+    copies = yield Sql(
+        "SELECT DISTINCT w.seq, route, routing_key, due_ms,"
+        " receivers = $2::text AND exchange = '' AND receipts > 0 AND count = 1"
+        " FROM ciphermq_outbox_waiting w JOIN ciphermq_outbox_route r ON r.id = route"
+        " WHERE w.id = $1::bytea",
+        *(base, service),
+    )
+    if index or len(copies) != 1:
+        return False
+    seq, route, queue, due_ms, is_own_job = copies[0]
+    key = attempt_rows.key_in_outbox(queue or service, service, base, 0, 1)
+    # Look before locking. A lock on a running job's row would hold up the job's worker until the
+    # application's transaction ends.
+    if not (is_own_job and _waits((yield from attempt_rows.read(key)), due_ms)):
+        return False
+    row = yield from attempt_rows.lock(key, clock.now_ms())
+    # The relay may have ended the job since we read its row, for example because it has expired.
+    delete = "DELETE FROM ciphermq_outbox_waiting WHERE seq = $1::bigint RETURNING seq"
+    if not (_waits(row, due_ms) and (yield Sql(delete, seq))):
+        if row.state is AttemptState.NEW:
+            yield from attempt_rows.delete(key)
+        return False
+    yield from attempt_rows.cancel(key, clock.now_ms())
+    yield Sql(
+        "INSERT INTO ciphermq_outbox_failed (route, count, code, detail, at_ms, id, bits)"
+        " VALUES ($1::bigint, 1, 'cancelled', $2::text, $3::bigint, $4::bytea, $5::bytea)",
+        *(route, CANCELLED_BY_SERVICE, clock.now_ms(), base, b"\x01"),
+    )
+    return True
+
+
+def _waits(row: AttemptRow | None, due_ms: int) -> bool:
+    """Return whether a job waits for a retry, or for the end of its delay.
+
+    A job that is due and has no row may be in its queue, but may also be done.
+    """
+    if row is None or row.state is AttemptState.NEW:
+        return due_ms > clock.now_ms()
+    return row.state is AttemptState.WAITING
