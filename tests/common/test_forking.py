@@ -8,11 +8,13 @@ from contextlib import ExitStack
 
 import pytest
 
+from ciphermq._common import disk
 from ciphermq._common.audit.files import TrailFiles
 from ciphermq.errors import TableInUse
 from ciphermq.testing.processes import free_port
 from ciphermq.transport import sockets
 from support.forked_child import idle_child
+from support.hookless_fork import each_fork
 
 
 @pytest.mark.needs("tables")
@@ -36,10 +38,20 @@ def test_a_daemon_stays_the_only_writer_of_a_table_that_was_opened_before_its_fo
     open_table(path)[0].close()
 
 
-def test_a_child_keeps_no_lock_on_an_audit_trail(tmp_path):
+@each_fork
+def test_a_child_keeps_no_lock_on_an_identity(tmp_path, fork):
+    """A client's threads lock its identity's files in the background, so a fork can come then."""
+    with ExitStack() as stack:
+        with disk.locked(tmp_path / "lock"):
+            stack.enter_context(idle_child(fork))
+        os.close(disk.claim(tmp_path / "lock"))
+
+
+@each_fork
+def test_a_child_keeps_no_lock_on_an_audit_trail(tmp_path, fork):
     with ExitStack() as stack:
         with TrailFiles(tmp_path, most_bytes=2**30, keep_days=1)._locked():
-            stack.enter_context(idle_child())
+            stack.enter_context(idle_child(fork))
         descriptor = os.open(tmp_path, os.O_RDONLY)
         stack.callback(os.close, descriptor)
         fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)

@@ -5,17 +5,17 @@ from __future__ import annotations
 import os
 import signal
 import warnings
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
 
 @contextmanager
-def idle_child() -> Iterator[None]:
+def idle_child(fork: Callable[[], int] = os.fork) -> Iterator[None]:
     """Fork a child, wait until its fork hooks have run, and kill it after the block."""
     reader, writer = os.pipe()
     with warnings.catch_warnings():
         warnings.simplefilter("ignore", DeprecationWarning)  # other tests have left threads
-        child = os.fork()
+        child = fork()
     if not child:
         try:
             os.close(writer)

@@ -1,13 +1,19 @@
-"""Forks as uWSGI does by default: with the C library's `fork`, so that no fork hook runs."""
+"""Forks a child in which none of CipherMQ's fork hooks has run, as uWSGI does by default.
+
+The C library's bare `fork` would be closer to uWSGI. But the interpreter's own lock can then stay
+stuck in the child if any thread was busy, and pytest's process has many threads. The tests of real
+web servers cover the bare fork.
+"""
 
 from __future__ import annotations
 
-import ctypes
+import gc
 import os
 import pickle
 import select
 import signal
 import traceback
+import warnings
 from collections.abc import Callable
 
 import pytest
@@ -16,13 +22,48 @@ _HANG = 60
 """Seconds after which a child that has not answered counts as hung."""
 
 
+def _find_hook_lists() -> list[list[object]]:
+    """Return the interpreter's three lists of fork hooks, for which Python has no API."""
+
+    def marker() -> None:
+        pass
+
+    os.register_at_fork(before=marker, after_in_parent=marker, after_in_child=marker)
+    was_frozen = gc.get_freeze_count()
+    gc.unfreeze()  # the search skips frozen objects
+    found = [each for each in gc.get_referrers(marker) if type(each) is list]
+    if was_frozen:
+        gc.freeze()
+    assert len(found) == 3
+    return found
+
+
+_HOOK_LISTS = _find_hook_lists()
+
+
+def fork_with_hooks() -> int:
+    with warnings.catch_warnings():
+        warnings.simplefilter("ignore", DeprecationWarning)  # Python warns of other threads
+        return os.fork()
+
+
 def fork_without_hooks() -> int:
-    # `PyDLL` keeps the interpreter's lock during the call, so the child's only thread has it.
-    return ctypes.PyDLL(None).fork()
+    saved = [list(hooks) for hooks in _HOOK_LISTS]
+    for hooks in _HOOK_LISTS:
+        hooks[:] = [each for each in hooks if not _is_ours(each)]
+    try:
+        return fork_with_hooks()
+    finally:
+        for hooks, former in zip(_HOOK_LISTS, saved, strict=True):
+            hooks[:] = former
+
+
+def _is_ours(hook: object) -> bool:
+    return (getattr(hook, "__module__", None) or "").startswith("ciphermq")
 
 
 each_fork = pytest.mark.parametrize(
-    "fork", [os.fork, fork_without_hooks], ids=["with-hooks", "without-hooks"]
+    "fork", [fork_with_hooks, fork_without_hooks], ids=["with-hooks", "without-hooks"]
 )
 
 

@@ -127,7 +127,7 @@ def test_a_blocking_dealer_waits_and_logs(certificates, service, caplog, way):
         del dealer
         collect_garbage()
         assert closed.wait(SOON)
-        until(lambda: not at_exit._closer.closings, "ZeroMQ's queue is still watched")
+        until(lambda: not at_exit._closer.get().closings, "ZeroMQ's queue is still watched")
     elif way == "destroyed":
         context.destroy()
         dealer.close()

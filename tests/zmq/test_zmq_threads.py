@@ -19,6 +19,7 @@ from ciphermq.zmq import TlsDealer, TlsReq, TlsRouter
 from ciphermq.zmq import asyncio as looped
 from ciphermq.zmq.protocol import limits
 from ciphermq.zmq.sockets.background import BackgroundSocket
+from support.hookless_fork import each_fork
 from support.security.certificates import Certificates
 from support.waiting import until
 
@@ -149,10 +150,10 @@ def test_a_signal_may_close_a_socket(router, waits: bool) -> None:
 # --- forks ----------------------------------------------------------------------------------------
 
 
-def in_child(work: Callable[[], object]) -> str:
+def in_child(work: Callable[[], object], fork: Callable[[], int]) -> str:
     """What `work` raises, or returns, in a child that is forked."""
     reader, writer = os.pipe()
-    if (child := os.fork()) == 0:
+    if (child := fork()) == 0:
         try:
             said = repr(work())
         except CipherMQError as error:
@@ -168,24 +169,26 @@ def in_child(work: Callable[[], object]) -> str:
     return text
 
 
-@pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
+@each_fork
 @pytest.mark.parametrize("kind", [TlsDealer, TlsReq])
-def test_a_forked_child_cannot_use_its_parents_client(echo, dealer, kind: type[TlsDealer]) -> None:
+def test_a_forked_child_cannot_use_its_parents_client(
+    fork, echo, dealer, kind: type[TlsDealer]
+) -> None:
     alice = dealer(echo().address, kind=kind)
     alice.send(b"one")
     assert alice.recv(timeout=SOON) == b"aliceone"
     for call in (lambda: alice.send(b"x"), alice.recv, alice.flush):
-        said = in_child(call)
+        said = in_child(call, fork)
         assert said.startswith("UsageError")
         assert str(os.getpid()) in said
-    assert in_child(alice.close) == "None"
+    assert in_child(alice.close, fork) == "None"
     alice.send(b"two")  # its parent's session has noticed nothing
     assert alice.recv(timeout=SOON) == b"alicetwo"
     assert alice.sessions == 1
 
 
-@pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
-def test_a_forked_child_cannot_use_its_parents_server(router, dealer) -> None:
+@each_fork
+def test_a_forked_child_cannot_use_its_parents_server(fork, router, dealer) -> None:
     alice = dealer(bound(router))
     alice.send(b"one")
     peer, _ = router.recv(timeout=SOON)
@@ -194,16 +197,16 @@ def test_a_forked_child_cannot_use_its_parents_server(router, dealer) -> None:
     while not router._lock.locked():
         time.sleep(0.01)
     for call in (lambda: router.send(peer, b"x"), router.recv, lambda: router.end(peer)):
-        assert re.match(f"UsageError.*{os.getpid()}", in_child(call))
-    assert in_child(router.close) == "None"
+        assert re.match(f"UsageError.*{os.getpid()}", in_child(call, fork))
+    assert in_child(router.close, fork) == "None"
     alice.send(b"two")
     waiting.join(SOON)
     router.send(peer, b"answer")
     assert alice.recv(timeout=SOON) == b"answer"
 
 
-@pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
-def test_a_child_makes_sockets_of_its_own(echo, dealer, certificates: Certificates) -> None:
+@each_fork
+def test_a_child_makes_sockets_of_its_own(fork, echo, dealer, certificates: Certificates) -> None:
     end = echo()
     dealer(end.address).send(b"parent")
 
@@ -213,11 +216,12 @@ def test_a_child_makes_sockets_of_its_own(echo, dealer, certificates: Certificat
             alice.send(b"child")
             return alice.recv(timeout=SOON)
 
-    assert in_child(ask) == repr(b"alicechild")
+    assert in_child(ask, fork) == repr(b"alicechild")
 
 
-@pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
+@each_fork
 async def test_a_forked_child_cannot_use_its_parents_asyncio_socket(
+    fork,
     certificates: Certificates,
 ) -> None:
     alice = looped.TlsDealer(client(certificates), server_name="localhost")
@@ -226,6 +230,6 @@ async def test_a_forked_child_cannot_use_its_parents_asyncio_socket(
         with contextlib.suppress(StopIteration):
             alice.recv().send(None)
 
-    assert re.match(f"UsageError.*{os.getpid()}", in_child(call))
-    assert in_child(alice.close) == "None"
+    assert re.match(f"UsageError.*{os.getpid()}", in_child(call, fork))
+    assert in_child(alice.close, fork) == "None"
     alice.close()

@@ -7,11 +7,15 @@ socket whose other end is closed.
 
 A connection that the application gets as `db` is replaced only after the parent has ended, because
 the application may use that connection in the child.
+
+Some servers, such as uWSGI, fork without running Python's hooks, and their workers keep all copies.
+So a lock's holder also unlocks it explicitly, and a connection calls `disconnect` before any use.
 """
 
 from __future__ import annotations
 
 import _thread
+import fcntl
 import mmap
 import os
 import socket
@@ -21,6 +25,8 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Final
 from weakref import WeakSet
+
+from ciphermq._common.process_mark import PerProcess
 
 _PARENT_POLL: Final = 0.5
 """Seconds between a child's checks of whether its parent has ended."""
@@ -52,7 +58,7 @@ class _LentSockets:
         while self._owner_lives(parent):
             threading.Event().wait(_PARENT_POLL)
         inodes = enumerate(self._inodes[: self._highest[0] + 1])
-        _disconnect([each for each, inode in inodes if inode and inode == _socket_inode(each)])
+        disconnect([each for each, inode in inodes if inode and inode == _socket_inode(each)])
 
     def _owner_lives(self, parent: int) -> bool:
         if parent == self._owner:
@@ -64,18 +70,26 @@ class _LentSockets:
         return True
 
 
-_sockets: WeakSet[socket.socket] = WeakSet()
-_descriptors: dict[int, os.stat_result] = {}
-"""The descriptors to replace, each with the file or socket that it stood for when it was added."""
-_lent: dict[int, _LentSockets] = {}
-"""The tables of this process and of its ancestors, by process id."""
-_pid = os.getpid()
-_no_fork = threading.RLock()
+class _Descriptors:
+    """The descriptors that one process keeps from its children."""
+
+    def __init__(self) -> None:
+        self.sockets: WeakSet[socket.socket] = WeakSet()
+        self.files: dict[int, os.stat_result] = {}
+        """The other descriptors, each with the file or socket that it stood for when it was added.
+        """
+        self.lent: _LentSockets | None = None
+        self.no_fork = threading.RLock()
+
+
+_descriptors = PerProcess(_Descriptors)
+_forking_pid = 0
+"""The id of the process that has most recently begun a fork."""
 
 
 def keep_from_children(sock: socket.socket) -> None:
     """Disconnect `sock` in every child forked from now on."""
-    _sockets.add(sock)
+    _descriptors.get().sockets.add(sock)
 
 
 def keep_descriptor_from_children(descriptor: int) -> None:
@@ -84,24 +98,30 @@ def keep_descriptor_from_children(descriptor: int) -> None:
     # systems give sockets no inode, and there we must leave the descriptor alone.
     with suppress(OSError):
         if (status := os.fstat(descriptor)).st_ino:
-            _descriptors[descriptor] = status
+            _descriptors.get().files[descriptor] = status
 
 
 def watch_for_orphans() -> None:
     """Make later calls of `keep_descriptor_from_orphans` apply to each child forked from now on."""
-    with _no_fork:
-        if _pid not in _lent:
-            _lent[_pid] = _LentSockets()
+    _lent_sockets()
 
 
 def keep_descriptor_from_orphans(descriptor: int) -> None:
     """Disconnect a socket in forked children, but only once this process has ended. This overrides
     `keep_descriptor_from_children`.
     """
-    with _no_fork:
-        watch_for_orphans()
-        _lent[_pid].add(descriptor)
-        _descriptors.pop(descriptor, None)
+    own = _descriptors.get()
+    with own.no_fork:
+        _lent_sockets().add(descriptor)
+        own.files.pop(descriptor, None)
+
+
+def _lent_sockets() -> _LentSockets:
+    own = _descriptors.get()
+    with own.no_fork:
+        if own.lent is None:
+            own.lent = _LentSockets()
+        return own.lent
 
 
 def _socket_inode(descriptor: int) -> int:
@@ -117,32 +137,45 @@ def open_lock(open_file: Callable[[], int]) -> int:
     """Return the descriptor from `open_file`, whose locks no forked child will hold. Close the
     descriptor with `close_lock`.
     """
-    with _no_fork:
+    own = _descriptors.get()
+    with own.no_fork:
         descriptor = open_file()
-        _descriptors[descriptor] = os.fstat(descriptor)
+        own.files[descriptor] = os.fstat(descriptor)
     return descriptor
 
 
 def close_lock(descriptor: int) -> None:
-    """Close a descriptor from `open_lock`."""
-    with _no_fork:
-        _descriptors.pop(descriptor, None)
+    """Close a descriptor from `open_lock`. If this process has opened it, also end its lock."""
+    own = _descriptors.get()
+    with own.no_fork:
+        if own.files.pop(descriptor, None) is not None:
+            # Closing would not end the lock while a child that was forked without hooks has a copy.
+            with suppress(OSError):
+                fcntl.flock(descriptor, fcntl.LOCK_UN)
         os.close(descriptor)
 
 
+def _before_fork() -> None:
+    global _forking_pid
+    _descriptors.get().no_fork.acquire()
+    # The parent may end before the child runs, so `os.getppid` can't tell the child this id.
+    _forking_pid = os.getpid()
+
+
+def _after_fork_in_parent() -> None:
+    _descriptors.get().no_fork.release()
+
+
 def _after_fork_in_child() -> None:
-    global _pid
-    _no_fork.release()
-    # The parent may have ended already, so `os.getppid` can't tell us its id.
-    parent, _pid = _pid, os.getpid()
-    inherited = [sock.fileno() for sock in list(_sockets) if sock.fileno() >= 0]
-    inherited += _still_open(_descriptors)
-    _sockets.clear()
-    _descriptors.clear()
-    _disconnect(inherited)
-    for sockets in _lent.values():
-        # Monitoring agents wrap `threading.Thread`, and their fork hooks may not have run yet.
-        _thread.start_new_thread(sockets.disconnect_when_orphaned, (parent,))
+    for each in _descriptors.inherited():
+        inherited = [sock.fileno() for sock in list(each.sockets) if sock.fileno() >= 0]
+        inherited += _still_open(each.files)
+        each.sockets.clear()
+        each.files.clear()
+        disconnect(inherited)
+        if each.lent is not None:
+            # Monitoring agents wrap `threading.Thread`, and their fork hooks may not have run yet.
+            _thread.start_new_thread(each.lent.disconnect_when_orphaned, (_forking_pid,))
 
 
 def _still_open(descriptors: dict[int, os.stat_result]) -> dict[int, os.stat_result]:
@@ -155,7 +188,8 @@ def _still_open(descriptors: dict[int, os.stat_result]) -> dict[int, os.stat_res
     return found
 
 
-def _disconnect(inherited: list[int]) -> None:
+def disconnect(inherited: list[int]) -> None:
+    """Replace this process's copies of inherited descriptors, without affecting the parent."""
     if not inherited:
         return
     ours, theirs = socket.socketpair()
@@ -169,5 +203,5 @@ def _disconnect(inherited: list[int]) -> None:
 
 
 os.register_at_fork(
-    before=_no_fork.acquire, after_in_parent=_no_fork.release, after_in_child=_after_fork_in_child
+    before=_before_fork, after_in_parent=_after_fork_in_parent, after_in_child=_after_fork_in_child
 )

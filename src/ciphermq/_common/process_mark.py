@@ -14,8 +14,11 @@ from __future__ import annotations
 import mmap
 import os
 import sys
+from collections.abc import Callable
 from contextlib import suppress
-from typing import Final
+from typing import Final, Generic, TypeVar
+
+T = TypeVar("T")
 
 _MADV_WIPEONFORK: Final = 18
 """Linux's request, since version 4.14, to give children zeros in place of a page's content.
@@ -24,12 +27,12 @@ Python's `mmap` has no name for the request.
 
 
 class ProcessMark:
-    """Stands for the process that has made it. A mark takes one page of memory."""
+    """Stands for the process that has made it. `this_process` returns the caller's mark."""
 
-    __slots__ = ("_page", "_process")
+    __slots__ = ("_page", "pid")
 
     def __init__(self) -> None:
-        self._process = os.getpid()
+        self.pid = os.getpid()
         self._page = mmap.mmap(-1, mmap.PAGESIZE, flags=mmap.MAP_PRIVATE)
         if sys.platform == "linux":
             # Old kernels and some sandboxes refuse the request. The process id then decides alone.
@@ -39,4 +42,46 @@ class ProcessMark:
 
     def is_inherited(self) -> bool:
         """Return whether the calling process is a descendant of the one that made this mark."""
-        return not self._page[0] or os.getpid() != self._process
+        return not self._page[0] or os.getpid() != self.pid
+
+
+_latest = ProcessMark()
+_successors: dict[ProcessMark, ProcessMark] = {}
+"""For each inherited mark, the mark that has replaced it."""
+
+
+def this_process() -> ProcessMark:
+    """Return the calling process's mark, which is the same object in all its threads."""
+    global _latest
+    mark = _latest
+    while mark.is_inherited():
+        # Several threads of a new child can get here at once. A lock could have been held at the
+        # fork, so we let the atomic `setdefault` choose one of their marks.
+        mark = _latest = _successors.setdefault(mark, ProcessMark())
+    return mark
+
+
+class PerProcess(Generic[T]):
+    """A value that each process makes for itself at first use, such as a thread with its lock.
+
+    A child keeps its ancestors' values without using them, because their finalisers could close
+    something that the ancestors still use. No method waits for a lock.
+    """
+
+    __slots__ = ("_make", "_values")
+
+    def __init__(self, make: Callable[[], T]) -> None:
+        """Racing threads may each call `make`, but all of them get the same value."""
+        self._make = make
+        self._values: dict[ProcessMark, T] = {}
+
+    def get(self) -> T:
+        """Return the calling process's value."""
+        process = this_process()
+        if process in self._values:
+            return self._values[process]
+        return self._values.setdefault(process, self._make())
+
+    def inherited(self) -> list[T]:
+        """Return the values that the calling process's ancestors have made."""
+        return [value for process, value in self._values.copy().items() if process.is_inherited()]

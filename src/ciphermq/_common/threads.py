@@ -16,7 +16,6 @@ import asyncio
 import atexit
 import concurrent.futures
 import contextvars
-import os
 import threading
 from collections.abc import Callable
 from concurrent.futures import Executor, Future
@@ -27,6 +26,7 @@ from typing import Any, Final, ParamSpec, TypeVar
 from weakref import WeakSet
 
 from ciphermq._common import clock
+from ciphermq._common.process_mark import PerProcess
 
 __all__ = [
     "Condition",
@@ -54,50 +54,63 @@ _Job = Callable[[], None]
 
 
 class Threads(Executor):
-    """A pool of threads that live as long as the process, or until `shutdown`."""
+    """A pool of threads that live as long as the process, or until `shutdown`.
+
+    A forked child lacks its parent's threads, so it starts with an empty pool.
+    """
 
     def __init__(self, most: int, name: str) -> None:
         """Create a pool that starts up to `most` threads, each called `name`."""
-        self._most = most
         self._name = name
         self._ended = False
-        self.forget()
+        self._workers = PerProcess(partial(_Workers, most, name))
         _pools.add(self)
-
-    def forget(self) -> None:
-        """Reset the pool to have no threads or jobs. A forked child lacks its parent's threads."""
-        self._jobs: SimpleQueue[_Job | None] = SimpleQueue()
-        self._idle = threading.Semaphore(0)
-        self._threads: list[Thread] = []
-        self._starting = threading.Lock()
-        self._under_way: set[Future[Any]] = set()
 
     def submit(self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
         """Call `fn` in one of the threads; returns a future with its result."""
         if self._ended:
             raise RuntimeError(f"the threads {self._name} have been shut down")
-        future: Future[T] = Future()
-        self._under_way.add(future)
-        future.add_done_callback(self._under_way.discard)
-        self._jobs.put(partial(_settle, future, partial(fn, *args, **kwargs)))
-        if not self._idle.acquire(blocking=False):
-            self._start()
-        return future
+        return self._workers.get().submit(partial(fn, *args, **kwargs))
 
     def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:
         """Accept no more work, and end the threads when all is done."""
         self._ended = True
+        self._workers.get().shutdown(wait)
+
+    def wait(self, deadline: float) -> None:
+        """Wait until all work is done, or until `deadline` on the monotonic clock."""
+        while self._workers.get().under_way and clock.source.monotonic() < deadline:
+            clock.source.sleep(0.01)
+
+
+class _Workers:
+    """The threads and the jobs that a pool has in one process."""
+
+    def __init__(self, most: int, name: str) -> None:
+        self.under_way: set[Future[Any]] = set()
+        self._most = most
+        self._name = name
+        self._jobs: SimpleQueue[_Job | None] = SimpleQueue()
+        self._idle = threading.Semaphore(0)
+        self._threads: list[Thread] = []
+        self._starting = threading.Lock()
+
+    def submit(self, call: Callable[[], T]) -> Future[T]:
+        future: Future[T] = Future()
+        self.under_way.add(future)
+        future.add_done_callback(self.under_way.discard)
+        self._jobs.put(partial(_settle, future, call))
+        if not self._idle.acquire(blocking=False):
+            self._start()
+        return future
+
+    def shutdown(self, wait: bool) -> None:
         threads = self._threads
         for _ in threads:
             self._jobs.put(None)
         if wait:
             for thread in threads:
                 thread.join()
-
-    def wait(self, deadline: float) -> None:
-        """Wait until all work is done, or until `deadline` on the monotonic clock."""
-        while self._under_way and clock.source.monotonic() < deadline:
-            clock.source.sleep(0.01)
 
     def _start(self) -> None:
         with self._starting:
@@ -215,11 +228,6 @@ shared: Executor = Threads(_SHARED_THREADS, "ciphermq work")
 """The pool of `in_thread` and `in_background`."""
 
 
-def _after_fork() -> None:
-    for pool in list(_pools):
-        pool.forget()
-
-
 def _wait_at_exit() -> None:
     # The process may crash if the exiting interpreter kills a thread inside another library's code.
     # So wait briefly for the pools' work to finish.
@@ -228,5 +236,4 @@ def _wait_at_exit() -> None:
         pool.wait(deadline)
 
 
-os.register_at_fork(after_in_child=_after_fork)
 atexit.register(_wait_at_exit)

@@ -27,7 +27,7 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 
 from ciphermq._common import limits
-from ciphermq._common.process_mark import ProcessMark
+from ciphermq._common.process_mark import this_process
 from ciphermq.errors import BatchError, BodyRefused, MalformedBatch, UnsupportedVersion
 
 AMQP_KEY_LIFETIME: Final = 900
@@ -126,7 +126,7 @@ class DataKey:
         self._head = _HEAD.pack(MAGIC, VERSION, flags, len(key_batch)) + key_batch
         self._lock = threading.Lock()
         self._next = 0
-        self._owner = ProcessMark()
+        self._owner = this_process()
         self.created_ms = created_ms
 
     @property

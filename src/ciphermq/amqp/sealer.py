@@ -17,7 +17,8 @@ from typing import Any, Final, NamedTuple
 
 from ciphermq._common import limits
 from ciphermq._common.clock import now_ms
-from ciphermq._common.telemetry import get_logger
+from ciphermq._common.process_mark import PerProcess
+from ciphermq._common.telemetry import OutageLog, get_logger
 from ciphermq.amqp import format as amqp_format
 from ciphermq.amqp import property_list
 from ciphermq.amqp.directory import Directory, open_directory
@@ -83,6 +84,17 @@ class _Current(NamedTuple):
     """
 
 
+class _Renewal:
+    """One process's work on the next key. A forked child lacks the thread that does this work in
+    its parent, and that thread may have held the lock at the fork.
+    """
+
+    def __init__(self) -> None:
+        self.lock = threading.Lock()
+        self.thread: threading.Thread | None = None
+        self.next_attempt = 0.0
+
+
 class AmqpSealer:
     """Encrypts messages for a fixed set of receivers, before they are published to RabbitMQ.
 
@@ -131,11 +143,10 @@ class AmqpSealer:
         envelope.check_header_size(self.receivers)
         self._directory = open_directory(identity, keys)
         self._signed = signed
-        self._renewing = threading.Lock()
+        self._renewal = PerProcess(_Renewal)
+        self._outage = OutageLog(_log, "the encryption key is renewed again", rule=rule)
         self._current: _Current | None = None
         self._former: deque[DataKey] = deque(maxlen=AMQP_FORMER_KEYS)
-        self._background: threading.Thread | None = None
-        self._next_attempt = 0.0
 
     def seal(
         self,
@@ -215,7 +226,7 @@ class AmqpSealer:
                 would refuse its messages.
             CipherMQError: The source of key records, or the identity's token, is unavailable.
         """
-        with self._renewing:
+        with self._renewal.get().lock:
             # Many threads may call `renew` at once. The first one makes the key, and the others get
             # that key once they have the lock.
             return self.key or self._make_key()
@@ -279,16 +290,20 @@ class AmqpSealer:
 
     def _renew_soon(self) -> None:
         """Make the next key in a thread, before the current one expires."""
-        if self._background is None and time.monotonic() > self._next_attempt:
-            self._next_attempt = time.monotonic() + AMQP_REFRESH
-            self._background = threading.Thread(target=self._renew_in_background, daemon=True)
-            self._background.start()
+        renewal = self._renewal.get()
+        if renewal.thread is None and time.monotonic() > renewal.next_attempt:
+            renewal.next_attempt = time.monotonic() + AMQP_REFRESH
+            renewal.thread = threading.Thread(target=self._renew_in_background, daemon=True)
+            renewal.thread.start()
 
     def _renew_in_background(self) -> None:
+        renewal = self._renewal.get()
         try:
-            with self._renewing:
+            with renewal.lock:
                 self._make_key()
         except CipherMQError as error:
-            _log.warning("the encryption key can't be renewed", rule=self.rule, reason=str(error))
+            self._outage.warning("the encryption key can't be renewed", reason=str(error))
+        else:
+            self._outage.end()
         finally:
-            self._background = None
+            renewal.thread = None

@@ -12,7 +12,6 @@ A port that is free now can be taken before its server binds it, in two ways:
 from __future__ import annotations
 
 import errno
-import os
 import secrets
 import socket
 import threading
@@ -20,6 +19,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
+from ciphermq._common.process_mark import PerProcess
 from ciphermq.errors import Unfinished
 
 # Ports are reserved in blocks, and each block costs one file descriptor. Every process must use the
@@ -61,25 +61,24 @@ class PortPool:
         """
         self._blocks = blocks
         self._reservations: list[socket.socket] = []
-        self._ports: list[int] = []
+        self._ports = PerProcess(list[int])
+        """The ports to hand out. A forked child must not hand out the same ports as its parent."""
         self._lock = threading.Lock()
-        # A forked child would otherwise hand out the same ports as its parent.
-        os.register_at_fork(after_in_child=self._ports.clear)
 
     def take(self) -> int:
         """Return a different unused port at each call. Raises `Unfinished` if none is left."""
         with self._lock:
             while True:
-                if not self._ports:
+                if not self._ports.get():
                     self._reserve_block()
-                port = self._ports.pop()
+                port = self._ports.get().pop()
                 if _is_unused(port):
                     return port
 
     def close(self) -> None:
         """Release all ports that this pool has reserved."""
         with self._lock:
-            self._ports.clear()
+            self._ports.get().clear()
             while self._reservations:
                 self._reservations.pop().close()
 
@@ -91,7 +90,7 @@ class PortPool:
             reservation = socket.socket()
             if _bind(reservation, ("127.0.0.1", first)):
                 self._reservations.append(reservation)
-                self._ports.extend(range(first + 1, first + BLOCK_SIZE))
+                self._ports.get().extend(range(first + 1, first + BLOCK_SIZE))
                 return
             reservation.close()
         raise Unfinished("no free port is left: running demos and tests have reserved all of them")

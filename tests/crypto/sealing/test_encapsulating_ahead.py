@@ -17,6 +17,7 @@ from ciphermq.errors import WrapRefused
 from ciphermq.protocol import envelope, ids
 from ciphermq.protocol.body import Body
 from ciphermq.protocol.suites import Suite
+from support.hookless_fork import each_fork, in_child
 from support.security import hpke
 from support.security.sealing import NOW_MS, Party
 
@@ -70,3 +71,21 @@ def test_an_encapsulation_serves_one_batch_within_its_lifetime(
     assert made_ahead == [False, False, True, False, True, False, False, True, False]
     for half in (slice(0, 1088), slice(1088, 1120)):  # ML-KEM's ciphertext, X25519's point
         assert len({each[half] for each in wraps}) == len(wraps)
+
+
+@each_fork
+def test_a_forked_child_uses_no_encapsulation_of_its_parent(alice: Party, carol: Party, fork):
+    receivers = [carol.receiver_key]
+    sealer = BatchSealer(
+        sender="alice", signer=alice.signer, receivers=receivers, exchange="", routing_key=""
+    )
+
+    def encapsulation() -> bytes:
+        body = Body.of_payloads([b"hello"], NOW_MS)
+        sealed = sealer.seal(body, batch_id=ids.new_batch_id(NOW_MS), created_ms=NOW_MS)
+        return bytes(envelope.parse(sealed).wrap_of(0)[:1120])
+
+    used = [encapsulation(), encapsulation()]
+    sealer.encapsulate_ahead()
+    used += [in_child(encapsulation, fork), in_child(encapsulation, fork), encapsulation()]
+    assert len(set(used)) == len(used)

@@ -10,6 +10,7 @@ from __future__ import annotations
 from typing import Final
 
 from ciphermq._common.clock import now_ms
+from ciphermq._common.process_mark import PerProcess, this_process
 from ciphermq.client.identity.identity import Identity
 from ciphermq.protocol import spans
 from ciphermq.protocol.numbering import MAX_CONFIRMED, new_stream
@@ -29,10 +30,10 @@ def numbers_messages(identity: Identity) -> bool:
 class StreamNumbers:
     """The sequence numbers of one stream: the messages that a client sends by one route.
 
-    The three attributes are enough to resume the stream.
+    The attributes `stream`, `next` and `confirmed` are enough to resume the stream.
     """
 
-    __slots__ = ("confirmed", "next", "stream")
+    __slots__ = ("confirmed", "next", "process", "stream")
 
     def __init__(self, stream: bytes = b"", following: int = 1, confirmed: Spans = ()) -> None:
         """Resume the given sequence, or begin a new one if there are no arguments."""
@@ -41,6 +42,8 @@ class StreamNumbers:
         """The number of the next message."""
         self.confirmed = confirmed
         """The latest ranges of numbers that the broker has confirmed."""
+        self.process = this_process()
+        """The process that gives out these numbers. A forked child needs a stream of its own."""
 
     def take(self, count: int) -> int:
         """Reserve numbers for `count` messages, and return the first number.
@@ -66,14 +69,15 @@ class SenderStreams:
     """
 
     def __init__(self) -> None:
-        self._streams: dict[tuple[tuple[str, ...], str, str], StreamNumbers] = {}
+        self._streams = PerProcess(dict[tuple[tuple[str, ...], str, str], StreamNumbers])
         """The streams by route, least recently used first."""
 
     def of(self, to: tuple[str, ...], exchange: str, routing_key: str) -> StreamNumbers:
         """Return the sequence numbers of a route, and begin a new sequence if it has none."""
         key = tuple(sorted(to)), exchange, routing_key
-        numbers = self._streams.pop(key) if key in self._streams else StreamNumbers()
-        self._streams[key] = numbers
-        if len(self._streams) > SENDER_STREAMS:
-            del self._streams[next(iter(self._streams))]
+        streams = self._streams.get()
+        numbers = streams.pop(key) if key in streams else StreamNumbers()
+        streams[key] = numbers
+        if len(streams) > SENDER_STREAMS:
+            del streams[next(iter(streams))]
         return numbers

@@ -11,6 +11,7 @@ from typing import Final
 import msgspec
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
+from ciphermq._common.process_mark import this_process
 from ciphermq.crypto.keystore import keys
 from ciphermq.crypto.keystore.encapsulation import Encapsulation, HybridEncapsulator
 from ciphermq.crypto.keystore.interface import Signer
@@ -78,6 +79,8 @@ class BatchSealer:
         """Whether the last two batches were sealed at most `ENCAPSULATION_LIFETIME` apart."""
         self._precomputed: dict[str, Encapsulation] = {}
         """The precomputed key encapsulations for the next batch, by receiver."""
+        self._precomputed_in = this_process()
+        """The process that has precomputed them. A forked child must not use them too."""
 
     def encapsulate_ahead(self) -> None:
         """Precompute the key encapsulations, which are the slowest part of the next `seal`.
@@ -86,6 +89,7 @@ class BatchSealer:
         never seal a second batch, and the work would be wasted on them.
         """
         if self._seals_often and not self._precomputed:
+            self._precomputed_in = this_process()
             self._precomputed = {
                 name: each.encapsulate() for name, each in self._encapsulators.items()
             }
@@ -123,7 +127,7 @@ class BatchSealer:
             batch_id, created_ms, expires_ms, body.count, batch_keys.commitment
         )
         steady = 0 <= created_ms - self._last_ms <= ENCAPSULATION_LIFETIME * 1000
-        if not steady:
+        if not steady or self._precomputed_in.is_inherited():
             self._precomputed = {}
         wraps = b""
         for receiver in self._receivers:

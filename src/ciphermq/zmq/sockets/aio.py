@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import os
 import ssl
 import threading
 import weakref
@@ -17,6 +16,7 @@ from typing import Any, Final, Self
 
 import zmq
 from ciphermq._common import limits
+from ciphermq._common.process_mark import this_process
 from ciphermq.errors import UsageError
 from ciphermq.transport.forking import leave_to_parent, why_closed
 from ciphermq.zmq.protocol import limits as zmq_limits
@@ -75,7 +75,7 @@ class _LoopSocket:
         """The ZeroMQ socket, for its options, and to bind and connect."""
         configure(self.socket)
         self._end = end(self.socket)
-        self._process = os.getpid()
+        self._process = this_process()
         self._waiters: list[asyncio.Future[None]] = []
         self._look_due = False
         self._push_due = False
@@ -84,7 +84,7 @@ class _LoopSocket:
 
         The next `send` then yields to the event loop first, so that acknowledgements are read.
         """
-        self._closed = False
+        self._was_closed = False
         self._has_waited = False
         """Whether `drain`, or the closing at the program's exit, has waited for acknowledgements.
         If not, a warning about unacknowledged messages advises calling `drain`.
@@ -112,6 +112,11 @@ class _LoopSocket:
         if not getattr(self, "_closed", True):
             with contextlib.suppress(Exception):  # modules may be gone at interpreter exit
                 close_abandoned(self)
+
+    @property
+    def _closed(self) -> bool:
+        """Whether the socket is closed, or belongs to the parent of this forked process."""
+        return self._was_closed or self._process.is_inherited()
 
     def _begin(self) -> None:
         self._end.begin()
@@ -148,7 +153,7 @@ class _LoopSocket:
 
     def abandon(self) -> None:
         """Internal: give the socket up in a forked child, since it belongs to the parent."""
-        self._closed = True
+        self._was_closed = True
         self._end.machine.inbox.clear()
 
     def bind(self, address: str) -> None:
@@ -184,7 +189,7 @@ class _LoopSocket:
         """
         if self._closed:
             return
-        self._closed = True
+        self._was_closed = True
         with contextlib.suppress(zmq.ZMQError):
             if self._end.awaits_peer():  # read any acknowledgement that has arrived
                 self._end.begin_ack_wait()
@@ -263,7 +268,7 @@ class _LoopSocket:
     def _shut_after_fault(self, fault: zmq.ZMQError) -> None:
         """Shut down because ZeroMQ's context or socket was closed elsewhere."""
         if not self._closed:
-            self._closed = True
+            self._was_closed = True
             self._fault = fault
             warn_of_unacknowledged(*self._end.unacknowledged())
             self._shut()
@@ -390,7 +395,7 @@ class _LoopSocket:
             self._fault_raised = True
             raise self._fault
         if self._closed:
-            raise UsageError(why_closed(self._process))
+            raise UsageError(why_closed(self._process.pid))
 
     def _wake(self) -> None:
         waiters, self._waiters = self._waiters, []

@@ -25,6 +25,7 @@ from typing import Any, Final, Protocol
 
 import zmq
 from ciphermq._common import limits
+from ciphermq._common.process_mark import PerProcess
 from ciphermq._common.telemetry.logger import get_logger
 from ciphermq.zmq.sockets.socket_io import End
 
@@ -187,10 +188,10 @@ class _Closer:
     """
 
     def __init__(self) -> None:
-        self.forget()
-
-    def forget(self) -> None:
-        """Reset the state, as after a fork: the child must not close its parent's sockets."""
+        self.sockets: weakref.WeakKeyDictionary[OpenSocket, tuple[object, ...]] = (
+            weakref.WeakKeyDictionary()
+        )
+        """The sockets that were given to `close_at_exit`, each with its parts."""
         self.closings: set[_Closing] = set()
         self.ends_with_child = False
         self._running = threading.Lock()
@@ -234,9 +235,8 @@ class _Closer:
             self._woken.get(timeout=max(_STEP, due - time.monotonic()))
 
 
-_sockets: weakref.WeakKeyDictionary[OpenSocket, tuple[object, ...]] = weakref.WeakKeyDictionary()
-_closer = _Closer()
-os.register_at_fork(after_in_child=_closer.forget)
+_closer = PerProcess(_Closer)
+"""Each process closes only its own sockets, and a forked child lacks its parent's thread."""
 
 
 def close_at_exit(sock: OpenSocket, *parts: object) -> None:
@@ -247,12 +247,12 @@ def close_at_exit(sock: OpenSocket, *parts: object) -> None:
     would close themselves when garbage-collected, so this module keeps them alive until `sock` is
     collected.
     """
-    _sockets[sock] = parts
+    _closer.get().sockets[sock] = parts
     sock.socket.on_close = partial(_on_destroy, weakref.ref(sock))
-    if not _closer.ends_with_child and _is_child():
+    if not _closer.get().ends_with_child and _is_child():
         import multiprocessing.util
 
-        _closer.ends_with_child = True
+        _closer.get().ends_with_child = True
         # A child process that was started with "spawn" runs the `atexit` handlers, which close the
         # sockets. Other child processes end with `os._exit`, which skips those handlers. For them,
         # register a finaliser with `multiprocessing` instead.
@@ -271,7 +271,7 @@ def before_close(sock: OpenSocket) -> None:
         closing.watch(sock)
         closing.sock = None
         if closing.writes():
-            _closer.add(closing)
+            _closer.get().add(closing)
     sock.socket.on_close = None
 
 
@@ -282,14 +282,14 @@ def close_abandoned(sock: OpenSocket) -> None:
         closing.close(watch=False)
     elif threading.main_thread().is_alive():
         sock.socket.on_close = partial(_finish, [closing])
-        _closer.add(closing)
+        _closer.get().add(closing)
     else:
         # The program is ending, and Python doesn't wait for daemon threads. The current thread may
         # be one, such as the socket's background thread. So register `closing`, which makes the
         # exit handler `_close_all` wait for it.
-        _closer.closings.add(closing)
+        _closer.get().closings.add(closing)
         _finish([closing])
-        _closer.closings.discard(closing)
+        _closer.get().closings.discard(closing)
 
 
 def warn_of_unacknowledged(messages: int, reason: str) -> None:
@@ -359,21 +359,21 @@ atexit.register(id, _AfterExitHandlers())
 
 
 def _close_all() -> None:
-    sockets = [sock for ref in _sockets.keyrefs() if (sock := ref()) is not None]
+    sockets = [sock for ref in _closer.get().sockets.keyrefs() if (sock := ref()) is not None]
     # First wait for the sockets that other threads are closing. Such a socket may need
     # acknowledgements from a peer in this process, so that peer must stay open meanwhile.
     for sock in sockets:
         sock._wait_for_close()
     closings = {_closing_of(sock) for sock in sockets if sock._is_open()}
-    # `_closer.closings` has the garbage-collected sockets that are being closed. Read it last, so
+    # `closings` has the garbage-collected sockets that are being closed. Read it last, so
     # that it includes any socket that was collected while this function ran.
-    _finish(list(closings | _closer.closings))
+    _finish(list(closings | _closer.get().closings))
     # Other threads may have begun to close more of the sockets meanwhile, so wait again.
     for sock in sockets:
         sock._wait_for_close()
     # In a child process of `multiprocessing`, the sockets that other threads have just closed may
     # still have messages in ZeroMQ's queue. Wait until those are sent.
-    _finish(list(_closer.closings))
+    _finish(list(_closer.get().closings))
 
 
 def _closing_of(sock: OpenSocket) -> _Closing:

@@ -14,7 +14,6 @@ sends what is left.
 from __future__ import annotations
 
 import contextlib
-import os
 import threading
 import time
 import warnings
@@ -25,6 +24,7 @@ from typing import Any, Final
 
 import zmq
 from ciphermq._common.background import surviving
+from ciphermq._common.process_mark import this_process
 from ciphermq._common.telemetry.logger import get_logger
 from ciphermq.errors import UsageError
 from ciphermq.transport.forking import leave_to_parent, why_closed
@@ -58,7 +58,7 @@ class BackgroundSocket(ABC):
         """
         configure(self.socket)
         self._end = end(self.socket)
-        self._process = os.getpid()
+        self._process = this_process()
         self._socket_lock = SocketLock(self.socket)
         self._lock = self._socket_lock.lock
         self._pushed = 0.0
@@ -102,7 +102,7 @@ class BackgroundSocket(ABC):
 
     def __del__(self) -> None:
         closed = getattr(self, "_closed", None)
-        if closed is None or closed.is_set():
+        if closed is None or closed.is_set() or self._process.is_inherited():
             return
         self._collected = True
         try:
@@ -172,11 +172,11 @@ class BackgroundSocket(ABC):
         return came
 
     def _check_open(self) -> None:
-        if self._closed.is_set():
+        if self._closed.is_set() or self._process.is_inherited():
             if self._program_ends and threading.current_thread().daemon:
                 # The program is ending, so end this daemon thread without a traceback.
                 raise SystemExit
-            raise UsageError(why_closed(self._process))
+            raise UsageError(why_closed(self._process.pid))
 
     def _send_soon(self) -> None:
         """Have the background thread send the queued messages, if no other call does so soon."""

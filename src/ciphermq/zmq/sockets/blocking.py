@@ -15,7 +15,6 @@ from __future__ import annotations
 
 import contextlib
 import math
-import os
 import ssl
 import threading
 import time
@@ -140,6 +139,8 @@ class BlockingSocket(BackgroundSocket):
                 forever.
         """
         timeout = math.inf if timeout is None else to_seconds(timeout)
+        if self._process.is_inherited():
+            return  # in a forked child, the socket belongs to the parent
         if threading.get_ident() in self._waiting:
             self._closed_by_signal = True
             self._begin_close(timeout)
@@ -186,8 +187,6 @@ class BlockingSocket(BackgroundSocket):
     # --- with the lock held -------------------------------------------------------------------
 
     def _shut(self, timeout: float) -> None:
-        if os.getpid() != self._process:
-            return  # in a forked child, the socket belongs to the parent
         self._begin_close(timeout)
         try:
             with self._socket_lock:

@@ -17,6 +17,9 @@ from typing import Final
 
 import zmq
 from ciphermq._common import greenlets
+from ciphermq._common.process_mark import this_process
+from ciphermq.errors import UsageError
+from ciphermq.transport.forking import forked
 from ciphermq.zmq.sockets.socket_io import has_input
 
 _PIPE_READ_SIZE: Final = 4096
@@ -31,6 +34,7 @@ class SocketLock:
 
     def __init__(self, sock: zmq.Socket[bytes]) -> None:
         self._sock = sock
+        self._process = this_process()
         self.forget()
         self._asked, self._ask = os.pipe()
         for end in (self._asked, self._ask):
@@ -63,6 +67,8 @@ class SocketLock:
 
     def enter(self) -> None:
         """Ask the thread that holds the lock to release it, and then take it."""
+        if self._process.is_inherited():  # the lock's holder is a thread of the parent process
+            raise UsageError(forked(self._process.pid, "socket"))
         with self._requesting:
             self.ring()
             self.lock.acquire()
