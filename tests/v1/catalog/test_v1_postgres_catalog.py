@@ -173,7 +173,7 @@ async def test_spooled_metadata_is_written_by_the_next_broker(
     assert row is not None
     assert row["acknowledged_time"] == "2027-01-15T08:00:00.000+00:00"
     await after.stop()
-    assert [each.stat().st_size for each in tmp_path.iterdir()] == [0]
+    assert not list(tmp_path.iterdir())
     await killed._keys.stop()
     await killed.pool.stop()
 

@@ -120,6 +120,28 @@ async def test_a_note_that_was_cut_ends_the_file(path: Path) -> None:
         assert left(path).keys() == {"m-1", "m-3"}
 
 
+async def test_an_ack_is_in_the_file_before_the_journal_can_store_it(path: Path) -> None:
+    spool = opened(path)
+    spool.add_event("delivered", internal_id("m"), 2000)
+    spool.add_event("acked", internal_id("m"), 3000)
+    (found,) = left(path).values()  # killed in the same iteration of the loop
+    assert (found.delivered_ms, found.acked_ms) == (2000, 3000)
+
+
+async def test_zeros_from_a_power_cut_end_the_file(path: Path) -> None:
+    spool, acked_ms = opened(path), 0x1A1_1111_1111
+    for name in ("m-1", "m-2", "m-3"):
+        spool.add_publication(publication(name))
+        spool.add_event("acked", internal_id(name), acked_ms)
+    (file,) = path.parent.iterdir()
+    whole = file.read_bytes()
+    for cut in range(len(whole) // 3, len(whole) * 2 // 3):
+        file.write_bytes(whole[:cut].ljust(len(whole), b"\0"))
+        found = left(path)
+        assert {"m-1"} <= found.keys() <= {"m-1", "m-2"}
+        assert {row.acked_ms for row in found.values()} <= {acked_ms, None}
+
+
 async def test_a_foreign_file_stops_the_start(path: Path) -> None:
     path.with_name("waiting.0").write_bytes(b"\0\0\0\5phello")
     with pytest.raises(CatalogError, match=r"waiting\.\*"):

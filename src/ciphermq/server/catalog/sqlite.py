@@ -61,10 +61,25 @@ _log = get_logger("catalog")
 
 
 class SqliteExtension(CatalogExtension, Protocol):
-    """The part of a SQLite catalog that the extension for 1.x clients provides."""
+    """The part of a SQLite catalog that the extension for 1.x clients provides.
+
+    The catalog calls the following methods on its own thread.
+    """
+
+    def start(self) -> None:
+        """Buffer the rows that a killed server has not written. Raises `CatalogError`."""
+
+    def stop(self) -> None:
+        """Close the extension's files, after the last flush."""
+
+    def begin_flush(self) -> None:
+        """Note that all rows that are buffered now are about to be written."""
+
+    def end_flush(self) -> None:
+        """Note that those rows have been written, or counted as failed."""
 
     def write(self, connection: sqlite3.Connection, rows: list[Any]) -> None:
-        """Write the extension's buffered rows in the open transaction, on the catalog's thread."""
+        """Write the extension's buffered rows in the open transaction."""
 
 
 SQLITE_EXTENSIONS: Final = Seam[Callable[["SqliteCatalog"], SqliteExtension]]("sqlite_catalog")
@@ -91,7 +106,7 @@ class SqliteCatalog(MetadataNotes):
         super().__init__(metadata_days, max_pending)
         self.identity = ""
         self._free_space = free_space
-        self._path = path
+        self.path = path
         self.key = key
         self._clock = from_source(clock)
         self._retention_clock = RetentionClock() if clock is time.time else self.now_ms
@@ -292,13 +307,15 @@ class SqliteCatalog(MetadataNotes):
         opened.set_result(None)
         with contextlib.closing(connection):
             self._serve(connection)
+        if self.extension is not None:
+            self.extension.stop()
 
     def _open(self) -> sqlite3.Connection:
         # Create the file ourselves with mode 0600, because SQLite would let the umask decide.
         # SQLite gives its write-ahead log the same mode as this file.
-        os.close(ownership.open_file(self._path, os.O_RDWR, 0o600))
+        os.close(ownership.open_file(self.path, os.O_RDWR, 0o600))
         connection = sqlite3.connect(
-            self._path, isolation_level=None, timeout=_BUSY_TIMEOUT_MS / 1000
+            self.path, isolation_level=None, timeout=_BUSY_TIMEOUT_MS / 1000
         )
         try:
             connection.execute("PRAGMA journal_mode = WAL")
@@ -307,6 +324,8 @@ class SqliteCatalog(MetadataNotes):
             self._check_key(connection)
             if found := of_sqlite(connection):
                 self.identity = found.name
+            if self.extension is not None:
+                self.extension.start()
         except BaseException:
             connection.close()
             raise
@@ -324,14 +343,14 @@ class SqliteCatalog(MetadataNotes):
                     "INSERT INTO settings VALUES ('at_rest_check', ?)", (self.key.check_value(),)
                 )
             elif not self.key.matches(row[0]) and self.key.derived:
-                _log.warning(ANOTHER_AES_KEY, where=str(self._path))
+                _log.warning(ANOTHER_AES_KEY, where=str(self.path))
                 query = "INSERT OR IGNORE INTO settings VALUES (?, ?)"
                 connection.execute(query, (FIRST_CHECK, row[0]))
                 query = "UPDATE settings SET value = ? WHERE name = 'at_rest_check'"
                 connection.execute(query, (self.key.check_value(),))
             elif not self.key.matches(row[0]):
                 raise CatalogError(
-                    f"{self._path}: the at-rest key is not the one this catalog was made with; "
+                    f"{self.path}: the at-rest key is not the one this catalog was made with; "
                     "put that key back (storage.at_rest_key_path or at_rest_key_command)"
                 )
 
@@ -358,6 +377,13 @@ class SqliteCatalog(MetadataNotes):
             self._jobs.popleft()(connection)
 
     def _flush(self, connection: sqlite3.Connection) -> None:
+        if self.extension is not None:
+            self.extension.begin_flush()
+        self._write_buffered(connection)
+        if self.extension is not None:
+            self.extension.end_flush()
+
+    def _write_buffered(self, connection: sqlite3.Connection) -> None:
         group = self.pending.take()
         if not group.rows:
             return
@@ -397,9 +423,9 @@ class SqliteCatalog(MetadataNotes):
 
     def _failed(self, error: sqlite3.Error | OSError) -> CatalogError:
         if getattr(error, "sqlite_errorcode", None) in _FULL:
-            return CatalogError(f"{self._path}: the disk is full: free some space")
+            return CatalogError(f"{self.path}: the disk is full: free some space")
         return CatalogError(
-            f"{self._path}: the catalog can't be used: {error}; if the file is damaged, restore "
+            f"{self.path}: the catalog can't be used: {error}; if the file is damaged, restore "
             "it from a backup, or run `ciphermq journal repair` and have clients register their "
             "keys again"
         )
