@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import re
 import threading
 from contextlib import contextmanager
 from datetime import UTC, datetime
@@ -532,6 +533,27 @@ def test_the_commands_say_that_they_cannot_see_a_first_attempt_in_a_transaction(
     jobs.may_end.set()
     until(lambda: jobs.copies() == 1)
     assert jobs.calls == [1, 2]
+
+
+def test_the_commands_count_delayed_and_paused_jobs_as_such(jobs, capsys, monkeypatch):
+    jobs.start()
+    jobs.send(1, 2)
+    jobs.wait_for_pause(count=2)
+    sent = jobs.send(3, 4, 5, delay=HOUR)
+    for job in sent:
+        jobs.wait_for(job, "sent")
+    until(lambda: json.loads(jobs.command("status", "--json").out)["waiting"] == 0)
+    counts = json.loads(jobs.command("status", "--json").out)
+    assert (counts["owed"], counts["delayed"], counts["parked"]) == (5, 3, 0)
+    assert "2 without a receipt, 0 failed, 3 delayed" in jobs.command("status").out
+    said = jobs.command("retry", "--all").out
+    assert "2 paused jobs" in said
+    assert re.search(r"ciphermq outbox retry \S+ ID", said)
+    assert json.loads(jobs.command("retry", "--all", "--json").out) == {"messages": 0}
+    for name, value in jobs.broker.environment("admin").items():
+        monkeypatch.setenv(name, value)
+    assert run(["queues", "show", "billing"]) == 0
+    assert "paused jobs" in capsys.readouterr().err
 
 
 def test_status_says_that_a_senders_key_waits_behind_a_paused_job(jobs):

@@ -18,6 +18,7 @@ from ciphermq.cli.common.output import (
     moment,
     print_fields,
     print_json,
+    print_note,
     report,
 )
 from ciphermq.cli.common.values import DurationParser, SizeParser
@@ -217,7 +218,13 @@ def show(
     access: ConnectionOptions, queue: QueueOrInboxArgument, as_json: JsonOption = False
 ) -> None:
     """Show a queue's properties, what is in it, and its bindings."""
-    _print_queue(administer(access, lambda client: client.queue_info(queue)), as_json=as_json)
+    info = administer(access, lambda client: client.queue_info(queue))
+    _print_queue(info, as_json=as_json)
+    if info["messages_ready"] and not as_json:
+        print_note(
+            '"ready" includes the messages that wait for a retry, such as paused jobs. '
+            "`ciphermq outbox status` counts those in the receiving service's database"
+        )
 
 
 @group.command()

@@ -50,6 +50,16 @@ def explanations(
     return [f"{each} {texts[obstacle]}" for each, obstacle in found.items() if obstacle in texts]
 
 
+def count_paused(outbox: OutboxBase, to: str | None) -> int:
+    """Count the paused jobs that the service has sent to itself, unless `to` is another client."""
+    store = store_of(outbox)
+    service = store.read(jobs.OwnJobs.find()).sender
+    if not service or to not in (None, service):
+        return 0
+    found = store.read(jobs.read_jobs(store.now_ms())) or ()
+    return sum(job.due_ms is not None and job.sender == service for job in found)
+
+
 def print_jobs(summary: JobSummary | None) -> None:
     """Print the summary, unless there are no jobs."""
     if summary is not None and summary.first:
