@@ -161,6 +161,11 @@ class TlsConnection(ABC):
     def sent(self) -> int:
         """The number of bytes sent so far."""
 
+    @property
+    def is_unresponsive(self) -> bool:
+        """Whether the transport knows that the peer's machine is not acknowledging our packets."""
+        return False
+
     @abstractmethod
     def write(self, parts: Iterable[Buffer]) -> None:
         """Encrypt and send `parts`. Each has at most `CHUNK` bytes, and begins a new TLS record."""

@@ -1,9 +1,9 @@
 """A server's connection to a 1.x client, which carries the 1.x text protocol over TLS.
 
 `FrameConnection` does the same for cmq/2 clients. But the 1.x protocol has no heartbeat and no
-CLOSE, and can't ask a client to reconnect. So a silent peer is not disconnected; the kernel detects
-dead peers. A connection that reaches the usage limit of its TLS keys is simply closed, and 1.x
-clients then reconnect.
+CLOSE, and can't ask a client to reconnect. So a silent peer is disconnected only if its machine
+stops answering TCP's keepalives or retransmissions. A connection that reaches the usage limit of
+its TLS keys is simply closed, and 1.x clients then reconnect.
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ from collections.abc import Callable
 from dataclasses import replace
 
 from ciphermq.errors import CipherMQError, ConnectionLost
+from ciphermq.transport import tcp_keepalive
 from ciphermq.transport.message_connection import MessageConnection, OnLost, ignore
 from ciphermq.transport.tls_connection import TlsConnection
 from ciphermq.v1.protocol.codec import encode_reply
@@ -32,6 +33,7 @@ class V1Connection(MessageConnection):
         self.tls_version = tls.tls_version
         self._on_command: OnCommand = ignore
         self._closed = False
+        self._unresponsive_since = math.inf
         tls.attach(self)
 
     def attach(
@@ -127,5 +129,12 @@ class V1Connection(MessageConnection):
         return None
 
     def _tick(self) -> None:
-        if self._check_timeouts(hello_received=True):
+        # TCP sends no keepalives while it retransmits a delivery. Without this check, the messages
+        # of a dead client would stay with its connection for a quarter of an hour.
+        now = self._loop.time()
+        since = min(now, self._unresponsive_since) if self._tls.is_unresponsive else math.inf
+        self._unresponsive_since = since
+        if now - since > tcp_keepalive.SILENCE:
+            self.abort(ConnectionLost(f"the machine of {self._tls.peer_name} no longer answers"))
+        elif self._check_timeouts(hello_received=True):
             self._tick_again()

@@ -12,37 +12,14 @@ from __future__ import annotations
 import asyncio
 import errno
 import os
-import socket
-import sys
 from collections.abc import Callable, Iterable
 from typing import Final
 
 from ciphermq.proxy.session.endpoint import Endpoint
+from ciphermq.transport.tcp_keepalive import is_unresponsive
 
-_SIZE: Final = 60
-_RETRANSMITS, _PROBES = 2, 3
-"""Offsets in struct tcp_info (linux/tcp.h) of the count of unacknowledged retransmissions, and of
-unanswered probes and keepalives."""
-_LAST_SENT, _LAST_HEARD = slice(44, 48), slice(56, 60)
-"""Where struct tcp_info has the milliseconds since data was last sent, and since the peer's last
-TCP acknowledgement.
-"""
 _AT_ONCE: Final = 256
 """How many connections are checked before other tasks may run. That takes about a millisecond."""
-
-
-def is_unresponsive(sock: socket.socket) -> bool:
-    """Return whether the peer's machine is failing to answer TCP retransmissions or probes."""
-    info = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _SIZE)
-    # A single unanswered TCP probe proves nothing: Linux answers only two probes a second, and one
-    # may get lost.
-    if info[_PROBES] > 1:
-        return True
-    # Retransmissions alone don't prove that the peer is gone. A live machine with a full buffer
-    # drops the data too, but still answers with a TCP acknowledgement. So also check that no
-    # acknowledgement has arrived since the last send.
-    sent, heard = (int.from_bytes(info[at], sys.byteorder) for at in (_LAST_SENT, _LAST_HEARD))
-    return bool(info[_RETRANSMITS]) and heard > sent
 
 
 class PeerWatch:
