@@ -81,11 +81,14 @@ def is_held(claim: Claim) -> Operation[bool]:
 
 
 def release(claim: Claim) -> Operation[bool]:
-    """Delete our claim on a message and return True. Return False if our claim had expired, and
-    another worker now holds one.
+    """Delete our claim on a message, and return whether we still held it.
+
+    A worker that has taken over our expired claim may have finished and deleted its own. So a
+    missing claim counts as lost too.
     """
+    was_held = yield from is_held(claim)
     yield Sql(_DELETE, *claim)
-    return not (yield Sql(_FIND, claim.message))
+    return was_held
 
 
 def prune(now_ms: int) -> Operation[None]:
