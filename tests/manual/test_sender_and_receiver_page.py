@@ -3,15 +3,17 @@
 from __future__ import annotations
 
 import json
+import re
 import shlex
+import shutil
 import sqlite3
-from contextlib import closing
+from contextlib import ExitStack, closing
 from pathlib import Path
 
 import pytest
 
 from ciphermq._common.limits import V1_WINDOW
-from support.user.pages import ROOT, blocks, commands
+from support.user.pages import ROOT, blocks, commands, section
 from support.user.terminals import Terminals
 
 pytestmark = pytest.mark.extended
@@ -64,9 +66,9 @@ def test_the_guide_delivers_three_messages(tmp_path: Path, free_port: int) -> No
     assert complete_rows(keys) == {"receiver_1"}
 
 
-@pytest.mark.parametrize("section", ["", '"sender": {"batch_delay_ms": 0},'])
+@pytest.mark.parametrize("pace", ["", '"sender": {"batch_delay_ms": 0},'])
 def test_two_receivers_get_every_line_with_or_without_the_section_sender(
-    tmp_path: Path, free_port: int, section: str
+    tmp_path: Path, free_port: int, pace: str
 ) -> None:
     count = V1_WINDOW + 100
     steps = [command.replace("20000", str(count)) for command in commands(PAGE, SECOND)]
@@ -78,7 +80,7 @@ def test_two_receivers_get_every_line_with_or_without_the_section_sender(
             terminals.run(shlex.join(["sh", "-c", command]) if " > " in command else command)
         file = tmp_path / "sender/config.json"
         replaced = '"receiver_client_ids": ["receiver_1"],'
-        file.write_text(file.read_text().replace(replaced, members + section))
+        file.write_text(file.read_text().replace(replaced, members + pace))
         terminals.start(commands(PAGE, "Send three messages")[0]).shows("ciphermq ready on")
         receivers = [terminals.start(each).shows("Subscribed to queue") for each in (first, second)]
         terminals.run(send)
@@ -87,3 +89,37 @@ def test_two_receivers_get_every_line_with_or_without_the_section_sender(
     for name in ("receiver", "receiver_2"):
         lines = (tmp_path / name / "data/received_messages.jsonl").read_text().splitlines()
         assert [int(json.loads(line)["message"]) for line in lines] == list(range(1, count + 1))
+
+
+def test_each_of_three_machines_needs_only_its_files(tmp_path: Path, free_port: int) -> None:
+    """The server's certificate names only the address by which the clients reach it."""
+    host, heading = "127.0.0.1", "Use three machines"
+    (certify,) = commands(PAGE, heading)
+    directories, _, make_key, *aes_key = commands(PAGE, "Make certificates and keys")
+    serve, receive, send, samples = commands(PAGE, "Send three messages")
+    rows = re.findall(r"^\| (\w+) \| (`.+) \|$", section(PAGE, heading), re.MULTILINE)
+    with ExitStack() as stack:
+
+        def machine(name: str) -> Terminals:
+            (tmp_path / name).mkdir()
+            return stack.enter_context(Terminals(tmp_path / name, {"CIPHERMQ_HTTP__ADDRESS": ""}))
+
+        desk = machine("desk")
+        for command in (directories, certify.replace("mq.example.com", host), *aes_key):
+            desk.run(command)
+        for name, text in FILES.items():
+            desk.save(name, text.replace("7672", str(free_port)).replace("localhost", host))
+        machines = {name: machine(name) for name, _ in rows}
+        for name, files in rows:
+            for file in ("certs/ca.crt", *re.findall("`(.+?)`", files)):
+                source, target = tmp_path / "desk" / file, tmp_path / name / file
+                target.parent.mkdir(parents=True, exist_ok=True)
+                (shutil.copytree if source.is_dir() else shutil.copy)(source, target)
+        machines["receiver"].run(make_key)
+        machines["server"].start(serve).shows("ciphermq ready on")
+        receiver = machines["receiver"].start(receive).shows("Subscribed to queue")
+        machines["sender"].run(send)
+        machines["sender"].run(samples)
+        receiver.wait()
+    received = tmp_path / "receiver/receiver/data/received_messages.jsonl"
+    assert len(received.read_text().splitlines()) == 3

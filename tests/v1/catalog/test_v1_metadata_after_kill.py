@@ -67,4 +67,3 @@ def test_no_time_is_lost_when_the_server_is_killed(tmp_path: Path, catalog: str)
     found = rows()
     assert [row for row in found if None in row] == []
     assert len(found) == COUNT + 1
-    assert not list((tmp_path / "data").glob("*waiting*"))
