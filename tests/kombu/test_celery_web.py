@@ -1,7 +1,9 @@
-"""A Django and a FastAPI application under gunicorn call tasks, and wait for their results."""
+"""A Django and a FastAPI application under gunicorn or uWSGI call tasks, and get the results."""
 
 from __future__ import annotations
 
+import os
+import signal
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 
@@ -58,6 +60,26 @@ async def view(number: int):
     return {"sum": await run_in_threadpool(lambda: add.delay(number, 1).get(timeout=60))}
 """
 
+FORKED = """
+import os, time
+from tasks import add
+
+assert add.delay(0, 0).get(timeout=60) == 0  # in the master, before it forks
+
+
+def application(environ, start_response):
+    # Each process takes one of the requests, because none answers before all have one.
+    open(f"has-request-{os.getppid()}-{os.getpid()}", "w").close()
+    while sum(name.startswith(f"has-request-{os.getppid()}-") for name in os.listdir()) < 3:
+        time.sleep(0.01)
+    number = int(environ["PATH_INFO"][1:])
+    results = [(add.s(number, 1) | add.s(1)).delay(), *(add.delay(number, n) for n in range(4))]
+    start_response("200 OK", [])
+    return [str([result.get(timeout=30) - number for result in results]).encode()]
+"""
+
+UWSGI = "import sys, pyuwsgi; pyuwsgi.run(sys.argv[1:])"
+
 
 @pytest.fixture(scope="module")
 def deployment(template: Deployment, tmp_path_factory: pytest.TempPathFactory) -> Deployment:
@@ -79,6 +101,8 @@ def shop(
     with application(tmp_path_factory.mktemp("web"), url) as made:
         (made.directory / "with_django.py").write_text(DJANGO)
         (made.directory / "with_fastapi.py").write_text(FASTAPI)
+        (made.directory / "forked.py").write_text(FORKED)
+        (made.directory / "run_uwsgi.py").write_text(UWSGI)
         made.worker("worker", "-P", "solo", "--without-mingle")
         yield made
 
@@ -110,4 +134,35 @@ def test_every_request_gets_its_result(
     assert len(sessions) == 2 + ("--preload" in options)
     server.terminate()
     shop.check_clean_end("web", server)
+    wait_until(lambda: len(sessions) == 1)
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        "gunicorn --preload --workers 3 --timeout 120 --bind {} forked:application",
+        "run_uwsgi --master --processes 3 --need-app --module forked --http-socket {}",
+    ],
+    ids=["gunicorn", "uwsgi"],
+)
+def test_each_forked_process_gets_its_own_results_after_the_master_has_called_a_task(
+    shop: Application, broker: Broker, command: str
+) -> None:
+    address, sessions = f"127.0.0.1:{free_port()}", broker.server.context.sessions
+    server = shop.start("web", *command.format(address).split())
+    shop.wait_for("web", "Listening at" if "gunicorn" in command else "spawned uWSGI worker 3")
+
+    def request(number: int) -> object:
+        answer = httpx.get(f"http://{address}/{number}", timeout=SOON, trust_env=False)
+        assert answer.is_success, shop.log("web")
+        return answer.json()
+
+    try:
+        with ThreadPoolExecutor(3) as pool:
+            assert list(pool.map(request, [100, 200, 300])) == [[2, 0, 1, 2, 3]] * 3
+        server.send_signal(signal.SIGINT if "uwsgi" in command else signal.SIGTERM)
+        assert server.wait(SOON) == 0, shop.log("web")
+    finally:
+        if server.poll() is None:
+            os.killpg(server.pid, signal.SIGKILL)
     wait_until(lambda: len(sessions) == 1)

@@ -33,6 +33,7 @@ def install(driver_type: str) -> None:
     if (mingle := sys.modules.get("celery.worker.consumer.mingle")) is not None:
         mingle.Mingle.compatible_transports.add(driver_type)
     if "celery.worker.worker" in sys.modules:
+        import_module("ciphermq.kombu.lost_tasks")
         import_module(_LATE_ACKS)
         for app in filter(uses_ciphermq, _apps()):
             # Pool processes need the `late_acks` hook too. A process that is spawned rather than
@@ -105,11 +106,19 @@ def is_results(queue: str) -> bool:
     return _THREAD_ID.fullmatch(queue) is not None
 
 
-def is_own_results(queue: str) -> bool:
-    """Return whether `queue` is the calling thread's own result queue."""
-    return any(oid_from(app) == queue for app in _apps())
+def app_of_results(queue: str) -> Any:
+    """Return the Celery app whose result queue for the calling thread is `queue`, or None."""
+    return next((app for app in _apps() if oid_from(app) == queue), None)
 
 
 def is_events(queue: str) -> bool:
     """Return whether `queue` collects Celery's events for a monitor such as Flower."""
     return queue.startswith("celeryev.")
+
+
+def is_for_one_listener(queue: str) -> bool:
+    """Return whether Celery has made `queue` for the commands, events or broadcasts to one program.
+
+    Such a queue is of no use once its program has ended.
+    """
+    return is_control(queue) or is_events(queue) or queue.startswith("bcast.")

@@ -5,6 +5,10 @@ be processing them. So a consumer remembers which messages the application holds
 is redelivered, the application's ack later goes to the new delivery. If a recently acked message is
 redelivered, because its ack was lost, the consumer acks it again. In neither case does the
 application get the message twice.
+
+The broker may instead redeliver a message to another consumer. So after a lost connection, the
+messages that the application has not taken yet are dropped. For those that it has taken, it can ask
+`HeldMessage.is_ours`, as a Celery worker does before it starts a task (see `lost_tasks`).
 """
 
 from __future__ import annotations
@@ -12,7 +16,8 @@ from __future__ import annotations
 import asyncio
 from collections import OrderedDict, deque
 from collections.abc import Callable, Sequence
-from typing import Final
+from contextlib import suppress
+from typing import Final, NamedTuple
 
 from ciphermq._common import limits
 from ciphermq.client.client import Client
@@ -46,8 +51,27 @@ def _stored_batch_id(message: Message) -> bytes:
     return (message.origin.carrier or message.origin).batch_id
 
 
+def _is_lost(message: Message) -> bool:
+    return message.settling.delivery.lost
+
+
+class HeldMessage(NamedTuple):
+    """A message that a consumer has passed to the application."""
+
+    consumer: QueueConsumer
+    message: Message
+
+    @property
+    def is_ours(self) -> bool:
+        """Whether the message is unsettled, and the broker still reserves it for this consumer."""
+        return self.consumer.holds(self.message)
+
+
 class QueueConsumer:
-    """A consumer of one queue. Other threads use only `ready`, `failure` and `cancelled`."""
+    """A consumer of one queue.
+
+    Other threads use only `ready`, `failure`, `cancelled` and `holds`.
+    """
 
     def __init__(
         self,
@@ -58,8 +82,14 @@ class QueueConsumer:
         wakeup: Wakeup,
         *,
         credit_step: int,
+        has_rivals: bool,
+        on_loss: Callable[[], None],
     ) -> None:
-        """Start consuming from `queue`, which is the queue's name at the broker."""
+        """Start consuming from `queue`, which is the queue's name at the broker.
+
+        `has_rivals` says whether other consumers may take messages from the queue. `on_loss` is
+        called when unsettled messages have been lost with their connection.
+        """
         self.ready: deque[AdmittedMessage] = deque()
         """Messages that have arrived, for the application to take."""
         self.failure: Exception | None = None
@@ -70,8 +100,12 @@ class QueueConsumer:
         self._wakeup = wakeup
         self._admission = admission
         self._prefetch = prefetch
-        self._held: dict[_Key, Message] = {}
-        """The latest delivery of each message that is not yet acked, rejected or requeued."""
+        self._has_rivals = has_rivals
+        self._on_loss = on_loss
+        self._held: OrderedDict[_Key, Message] = OrderedDict()
+        """The latest delivery of each message that the broker counts as unacked, oldest first."""
+        self._lost: dict[_Key, Message] = {}
+        """The unsettled messages whose connection has ended, and that have not come back here."""
         self._acked: OrderedDict[_Key, None] = OrderedDict()
         # Credit is the number of messages that the broker may deliver. The subscription sends
         # credit to the broker in steps, and derives the size of a step from its initial prefetch.
@@ -90,8 +124,10 @@ class QueueConsumer:
 
     async def _run(self) -> None:
         try:
-            while self._held or not self.cancelled:
-                if messages := list(iter(self._steps.buffer.next_message, None)):
+            while self.unacked or not self.cancelled:
+                if self._held and _is_lost(next(iter(self._held.values()))):
+                    self._note_loss()
+                elif messages := list(iter(self._steps.buffer.next_message, None)):
                     self._receive(messages)
                 # A Celery task may run, or wait for its turn, for longer than the broker's ack
                 # timeout. So each step of the receive loop also extends the timeout of the unacked
@@ -104,11 +140,40 @@ class QueueConsumer:
             self._wakeup.set()
         self._prefetch.remove(self)
 
+    def _note_loss(self) -> None:
+        for key in [key for key, message in self._held.items() if _is_lost(message)]:
+            self._lost[key] = self._held.pop(key)
+        if self._has_rivals:
+            # The application's thread takes from the front of `ready` meanwhile, so empty it from
+            # the back.
+            waiting: deque[AdmittedMessage] = deque()
+            with suppress(IndexError):
+                while True:
+                    waiting.appendleft(self.ready.pop())
+            for accepted in waiting:
+                if (key := _key(accepted.message)) in self._lost:
+                    self._settle(key, Message.release)
+                else:
+                    self.ready.append(accepted)
+            self._prefetch.update()
+        self._on_loss()
+
+    def holds(self, message: Message) -> bool:
+        """Return whether `message` or its redelivery is unacked on a connection that is alive."""
+        latest = self._held.get(_key(message))
+        return latest is not None and not _is_lost(latest)
+
+    def _forget(self, key: _Key) -> Message | None:
+        """Remove and return an unsettled message's latest delivery, or None if there is none."""
+        return self._held.pop(key) if key in self._held else self._lost.pop(key, None)
+
     def _receive(self, messages: Sequence[Message]) -> None:
         for message in messages:
             key = _key(message)
-            if key in self._held:
-                former, self._held[key] = self._held[key], message
+            if key in self._lost:
+                self.credit = max(0, self.credit - 1)
+            if (former := self._forget(key)) is not None:
+                self._held[key] = message
                 if _stored_batch_id(former) != _stored_batch_id(message):
                     former.ack()  # an Outbox has resent the message, so the broker has two copies
                 else:
@@ -131,13 +196,13 @@ class QueueConsumer:
         self._prefetch.update()
 
     def _settle(self, key: _Key, answer: Answer) -> None:
-        message = self._held.pop(key, None)
+        message = self._forget(key)
         if message is None:
             return
         # Settling a message normally makes the subscription ask the broker for another one from
         # this queue. But the channel's prefetch limit is shared, and it may be another queue's
         # turn. So lower this queue's prefetch before settling.
-        self._source.feed.set_prefetch(self.unacked + self.credit)
+        self._source.feed.set_prefetch(len(self._held) + self.credit)
         # The sender's Outbox keeps a message until a receipt tells it that the message was handled.
         # Queue the receipt before acking, so that the client can hold the ack back until the
         # receipt is sent.
@@ -168,13 +233,13 @@ class QueueConsumer:
     @property
     def unacked(self) -> int:
         """The number of messages that have arrived and are not settled."""
-        return len(self._held)
+        return len(self._held) + len(self._lost)
 
     def grant(self, credit: int) -> None:
         """Let the broker deliver `credit` more messages."""
         if credit > self.credit:
             self.credit = credit
-            self._source.feed.set_prefetch(self.unacked + credit)
+            self._source.feed.set_prefetch(len(self._held) + credit)
 
     def requeue_newest(self) -> bool:
         """Requeue the newest message in `ready`. Return False if `ready` is empty."""
@@ -209,7 +274,7 @@ class QueueConsumer:
     async def close(self) -> None:
         """Requeue all unsettled messages, and wait until the broker has received the acks."""
         await self.cancel()
-        for key in list(self._held):
+        for key in [*self._held, *self._lost]:
             self._settle(key, Message.release)
         await self._task
         if self.failure is not None:

@@ -45,6 +45,8 @@ class BrokerLink:
         self.settings = settings
         self.wakeup = Wakeup()
         """Set when something has arrived for the application."""
+        self.on_loss: Callable[[], None] = lambda: None
+        """Called in the client's thread when unsettled messages are lost with their connection."""
         self._closed = False
         self._consumers: list[QueueConsumer] = []
         """The active consumers, and the cancelled ones that still have unsettled messages."""
@@ -165,10 +167,21 @@ class BrokerLink:
         # after each result would wake the broker needlessly.
         step = limits.DEFAULT_PREFETCH if no_ack and celery_hooks.is_results(queue) else 1
         consumer = QueueConsumer(
-            self.client, name, self._admission(queue), prefetch, self.wakeup, credit_step=step
+            self.client,
+            name,
+            self._admission(queue),
+            prefetch,
+            self.wakeup,
+            credit_step=step,
+            has_rivals=not (celery_hooks.is_results(queue) or celery_hooks.is_control(queue)),
+            on_loss=self._note_loss,
         )
         self._consumers = [each for each in self._consumers if not each.ended] + [consumer]
         return consumer
+
+    def _note_loss(self) -> None:
+        self.on_loss()
+        self.wakeup.set()
 
     async def fetch(self, queue: str) -> AdmittedMessage | None:
         """Return the oldest accepted message of a queue, or None if there is none.

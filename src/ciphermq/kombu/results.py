@@ -16,7 +16,7 @@ from weakref import WeakValueDictionary
 
 from kombu.utils.compat import detect_environment
 
-from ciphermq.kombu import celery_hooks
+from ciphermq.kombu import celery_hooks, forks
 
 
 class ResultQueue:
@@ -45,8 +45,9 @@ def claim(reply_to: object) -> None:
     # Claim a queue only once, and only if it is this thread's own result queue. `reply_to` can name
     # another thread's queue: a worker passes on its caller's queue, and a program may give all its
     # threads the same queue.
-    if reply_to in claimed or not celery_hooks.is_own_results(reply_to):
+    if reply_to in claimed or (app := celery_hooks.app_of_results(reply_to)) is None:
         return
+    forks.separate_results(app)
     former = _newest.get(reply_to)
     _newest[reply_to] = claimed[reply_to] = ResultQueue()
     for cancel in former.cancels if former else ():

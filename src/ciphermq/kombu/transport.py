@@ -1,8 +1,9 @@
 """Kombu's transport and channel, which translate AMQP's operations into calls to the broker.
 
 The CipherMQ client runs in its own thread and reconnects by itself. During an outage, Kombu only
-sees that no messages arrive. Received messages are buffered until the application calls
-`drain_events`. An event loop, such as a Celery worker's, watches a `Wakeup` instead of polling.
+sees that no messages arrive; `lost_tasks` has what a Celery worker must do then. Received messages
+are buffered until the application calls `drain_events`. An event loop, such as a Celery worker's,
+watches a `Wakeup` instead of polling.
 """
 
 from __future__ import annotations
@@ -35,7 +36,7 @@ from ciphermq.kombu import celery_hooks, results
 from ciphermq.kombu.admission import AdmittedMessage
 from ciphermq.kombu.arguments import warn_ignored
 from ciphermq.kombu.connection import check_one_url, read_settings
-from ciphermq.kombu.consumer import Answer, QueueConsumer
+from ciphermq.kombu.consumer import Answer, HeldMessage, QueueConsumer
 from ciphermq.kombu.link import BrokerLink
 from ciphermq.kombu.payload import decode_body, encode_origin
 from ciphermq.kombu.prefetch import ChannelPrefetch
@@ -350,7 +351,9 @@ class ChannelConsumer(NamedTuple):
         transport.consumers.remove(self)
         transport.consumers.append(self)
         settle = partial(transport.link.call, self.source.settle, accepted.message)
-        self.callback(self.channel.opened(accepted, settle, self.tag, no_ack=self.no_ack))
+        message = self.channel.opened(accepted, settle, self.tag, no_ack=self.no_ack)
+        message.held = HeldMessage(self.source, accepted.message)
+        self.callback(message)
         return True
 
 

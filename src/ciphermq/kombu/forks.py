@@ -1,0 +1,50 @@
+"""Gives each forked process its own ``rpc://`` result queue.
+
+Celery names a result queue after the process and the thread, and keeps that name and the queue's
+consumer in a `threading.local`. A forked child inherits both. So if a web server's master has
+called a task, as it can with gunicorn's ``--preload`` or under uWSGI, the master and all workers
+share one queue, and take each other's results. Celery resets nothing after such a fork, and uWSGI
+runs no fork hooks. So we replace that `threading.local` with one for each process.
+"""
+
+from __future__ import annotations
+
+import sys
+import threading
+from typing import Any
+
+from ciphermq._common.process_mark import PerProcess, this_process
+
+
+class _ProcessLocal:
+    """Acts as a `threading.local` that is empty again in a forked child."""
+
+    def __init__(self, local: object) -> None:
+        parent = this_process()
+        vars(self)["_locals"] = PerProcess(
+            lambda: threading.local() if parent.is_inherited() else local
+        )
+
+    def _local(self) -> object:
+        return vars(self)["_locals"].get()
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._local(), name)
+
+    def __setattr__(self, name: str, value: object) -> None:
+        setattr(self._local(), name, value)
+
+    def __delattr__(self, name: str) -> None:
+        delattr(self._local(), name)
+
+
+def separate_results(app: Any) -> None:
+    """Keep later children of this process from sharing the result queues of a Celery `app`."""
+    local, backend = vars(app).get("_local"), app.backend
+    rpc = sys.modules.get("celery.backends.rpc")
+    # With `result_backend_thread_safe`, Celery keeps the backend elsewhere. A child would then wait
+    # on its parent's queue for results that are sent to its own.
+    if rpc is None or not isinstance(backend, rpc.RPCBackend) or backend.thread_safe:
+        return
+    if local is not None and not isinstance(local, _ProcessLocal):
+        vars(app)["_local"] = _ProcessLocal(local)
