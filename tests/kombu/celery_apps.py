@@ -6,7 +6,7 @@ import os
 import signal
 import subprocess
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
@@ -39,6 +39,29 @@ def hold(name):
     return name
 """
 
+JOBS = """
+import os, sys, time
+from celery import Celery
+
+WORKER = sys.argv[sys.argv.index("-n") + 1]
+app = Celery("shop", broker=os.environ["BROKER"], backend="rpc://")
+open("runs", "a").close()
+
+
+def note(what, name):
+    with open("runs", "a") as runs:
+        runs.write(f"{what} {name} {WORKER}\\n")
+
+
+@app.task
+def job(name, until=None):
+    note("start", name)
+    while until and not os.path.exists(until):
+        time.sleep(0.05)
+    note("end", name)
+"""
+"""An application with Celery's default settings, whose task notes each run for `runs`."""
+
 
 class Application:
     """The folder with `tasks.py`. Each process has a name, and a log of that name."""
@@ -67,11 +90,24 @@ class Application:
 
     def worker(self, name: str, *words: str) -> subprocess.Popen[bytes]:
         """Start a worker, and wait until it is ready."""
-        process = self.start(
-            name, "celery", "-A", "tasks", "worker", "-n", name, "-l", "info", *words
-        )
-        self.wait_for(name, " ready.")
-        return process
+        return self.workers({name: words})[name]
+
+    def workers(self, words: Mapping[str, Sequence[str]]) -> dict[str, subprocess.Popen[bytes]]:
+        """Start workers side by side, each with its options, and wait until all are ready."""
+        command = ("celery", "-A", "tasks", "worker", "-l", "info")
+        started = {name: self.start(name, *command, "-n", name, *words[name]) for name in words}
+        for name in started:
+            self.wait_for(name, " ready.")
+        return started
+
+    def runs(self, what: str = "start") -> list[tuple[str, str]]:
+        """The name and the worker of each `job` of `JOBS` that has noted `what`, in order."""
+        lines = (self.directory / "runs").read_text().split("\n")[:-1]
+        return [(name, worker) for noted, name, worker in map(str.split, lines) if noted == what]
+
+    def logs(self) -> str:
+        """The end of each process's log."""
+        return "\n".join(path.read_text()[-1500:] for path in self.directory.glob("*.log"))
 
     def log(self, name: str) -> str:
         """What a process has written so far."""

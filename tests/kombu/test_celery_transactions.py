@@ -114,6 +114,12 @@ def fails_to_send_mail(number):
     connection.on_commit(lambda: open("no mail server"))
     return number
 
+@app.task(base=ShopTask, time_limit=3)
+def hangs(number):
+    bill(number)
+    if first_time(f"hung-{number}"):
+        signal.pause()
+
 @app.task(base=ShopTask)
 def fails(number):
     bill(number)
@@ -145,6 +151,7 @@ with transaction.atomic():
     tasks.bill.apply_async([110], countdown=0.5, compression="zlib")
     (tasks.fails_to_send_mail.s(111) | tasks.bill.s()).delay()
     tasks.bill.delay_on_commit(112)
+    tasks.hangs.delay(115)
     tasks.fails.delay(200)
 tasks.bill.apply_async_on_commit([113])
 tasks.app.conf.task_always_eager = True
@@ -211,9 +218,11 @@ def test_each_committed_task_has_its_effect_once(
     python(project, "-m", "django", "migrate")
     order = json.loads(python(project, "-c", REQUESTS, CIPHERMQ_URL="cmq://localhost:1"))["order"]
     assert database.rows("SELECT id FROM shop_order") == [(order,)]
-    words = ["worker", "-l", "info", "-c", "2", "--without-mingle"]
-    project.start("worker", "celery", "-A", "shop.tasks", *words)
-    project.wait_for("worker", " ready.")
+    words = ["worker", "-l", "info", "-c", "1", "--without-mingle"]
+    for name in "ab":
+        project.start(name, "celery", "-A", "shop.tasks", *words, "-n", name)
+    for name in "ab":
+        project.wait_for(name, " ready.")
     project.start("relay", "django", "ciphermq_relay")
     admin = temporary.connect_sync("admin")
 
@@ -221,7 +230,7 @@ def test_each_committed_task_has_its_effect_once(
         return [n for (n,) in database.rows("SELECT order_id FROM shop_invoice ORDER BY 1")]
 
     def logs() -> str:
-        return f"{invoices()}\n{project.log('worker')}\n{project.log('relay')}"
+        return f"{invoices()}\n{project.logs()}"
 
     def idle() -> bool:
         waiting = database.rows(
@@ -230,7 +239,7 @@ def test_each_committed_task_has_its_effect_once(
         (queue,) = [row for row in admin.rows("queues", "celery") if row["name"] == "celery"]
         return not waiting and not any(queue[name] for name in queue if name.startswith("messages"))
 
-    expected = [order, *range(101, 115)]
+    expected = [order, *range(101, 116)]
     for number in expected:
         wait_until(lambda number=number: number in invoices(), logs, pause=0.2)
     wait_until(idle, logs, pause=0.2)
@@ -238,6 +247,7 @@ def test_each_committed_task_has_its_effect_once(
     died = {path.name for path in project.directory.glob("died-*")}
     assert died == {f"died-{number}" for number in (101, 102, 103, 104, 106)}
     assert len(admin.peek("dead.celery")) == 1
+    assert all(" succeeded in " in project.log(name) for name in "ab")
 
 
 @pytest.mark.needs("django")

@@ -2,15 +2,19 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 from celery import Celery
 from celery_apps import Application, application
+from kombu.exceptions import ChannelError
 from kombu_connections import SOON, Connect, wait_until
 
 from support.queues.broker import Broker
+from support.user.pages import blocks
+from support.user.systemd import verified
 
 pytestmark = pytest.mark.extended
 
@@ -38,6 +42,9 @@ def test_each_pool_runs_tasks_and_finishes_them_in_a_warm_shutdown(
     # A green pool begins to listen for commands after the worker is ready.
     wait_until(lambda: app.control.ping(timeout=1, limit=1))
 
+    with app.connection_for_read() as connection:
+        connection.default_channel.queue_declare("celery@w.celery.pidbox", passive=True)
+
     held = app.send_task("tasks.hold", [pool])
     wait_until((shop.directory / f"{pool}-begun").exists, lambda: shop.log("w"))
     if pool == "prefork":
@@ -50,6 +57,8 @@ def test_each_pool_runs_tasks_and_finishes_them_in_a_warm_shutdown(
     (shop.directory / f"{pool}-may-end").touch()
     assert held.get(timeout=SOON) == pool
     shop.check_clean_end("w", worker)
+    with app.connection_for_read() as connection, pytest.raises(ChannelError):
+        connection.default_channel.queue_declare("celery@w.celery.pidbox", passive=True)
 
     # The task in flight is acked. The one that it called is done, or waits for the next worker.
     with app.connection_for_read() as connection:
@@ -59,6 +68,26 @@ def test_each_pool_runs_tasks_and_finishes_them_in_a_warm_shutdown(
     done = (shop.directory / f"{pool}-follows").exists()
     assert waiting == ([] if done else ["tasks.note"])
     assert broker.queue(f"dead.{shop.directory.name}.celery") == (-1, -1)
+
+
+def test_the_manuals_unit_is_valid_and_its_command_runs_a_worker(
+    shop: Application, app: Celery
+) -> None:
+    (unit,) = blocks("extensions/celery", "ini", "Run workers with systemd")
+    path = shop.directory / "shop-worker.service"
+    path.write_text(unit.replace("/opt/shop/bin/", f"{Path(sys.executable).parent}/"))
+    service = verified(path)
+    worker = shop.start("w", "celery", *service["ExecStart"].split()[1:], "-c", "1")
+    held = app.send_task("tasks.hold", ["unit"])
+    wait_until((shop.directory / "unit-begun").exists, lambda: shop.log("w"))
+    wait_until(lambda: app.control.ping(timeout=1, limit=1))
+    # With this mode, systemd signals only the main process, so the pool can finish its tasks.
+    assert service["KillMode"] == "mixed"
+    worker.terminate()
+    shop.wait_for("w", "Warm shutdown")
+    (shop.directory / "unit-may-end").touch()
+    assert held.get(timeout=SOON) == "unit"
+    shop.check_clean_end("w", worker)
 
 
 def test_a_revoked_task_does_not_run_after_a_rolling_deployment(

@@ -116,12 +116,30 @@ def test_short_lived_queues_go_with_their_program(connect: Connect, broker: Brok
     Producer(connection).publish({"stale": True}, routing_key="mine")
     names = [name for name in broker.engine.queue_names() if name.startswith("shop/replies-")]
     wait_until(lambda: broker.engine.queue(names[-1]).consumers == 1)  # so the broker keeps it
+    # A killed program can't delete its queue, so the next declaration must.
+    connection.transport.topology._own_queues.clear()
     connection.release()
     again = connect(path="short")
     queue = Queue("mine", exclusive=True)(again)
     queue.declare()
     assert queue.queue_declare(passive=True).message_count == 0
-    queue.delete()
+    again.release()
+    with pytest.raises(ChannelError):
+        queue(connect(path="short")).queue_declare(passive=True)
+
+
+def test_a_control_queue_goes_with_the_last_worker_of_its_name(connect: Connect) -> None:
+    # The timeouts differ, so that the connections have separate clients, as two processes would.
+    workers = [connect(path="named", options=f"&timeout={seconds}") for seconds in (60, 61)]
+    queue, observer = Queue("w.celery.pidbox", auto_delete=True), connect(path="named")
+    for worker in workers:
+        Consumer(worker, [queue], on_message=print).consume()
+    wait_until(lambda: queue(observer).queue_declare(passive=True).consumer_count == 3)
+    workers[0].release()
+    queue(observer).queue_declare(passive=True)
+    workers[1].release()
+    with pytest.raises(ChannelError):
+        queue(observer).queue_declare(passive=True)
 
 
 def test_a_queue_can_be_counted_fetched_from_and_purged(connect: Connect, broker: Broker) -> None:
@@ -287,6 +305,29 @@ def test_a_lost_connection_delivers_nothing_twice(
     connection.release()
     assert [message.payload for message in held] == [0, 1, 2, 3]
     broker.run(broker.holds("lost.q", 0, 0))
+
+
+@pytest.mark.extended
+@client_only
+def test_a_message_that_the_broker_has_taken_back_is_not_passed_to_the_application(
+    connect: Connect, broker: Broker
+) -> None:
+    first, second, queue = connect(path="rivals"), connect(path="rivals"), Queue("q")
+    for number in range(20):
+        Producer(first).publish(number, routing_key="q", declare=[queue])
+    got: list[Any] = []
+    with Consumer(first, [queue], on_message=got.append, prefetch_count=20):
+        waiting = first.transport.consumers[0].source.ready
+        wait_until(lambda: len(waiting) == 20)
+        broker.run(broker.stop())
+        wait_until(lambda: not waiting)
+        with pytest.raises(TimeoutError):
+            first.drain_events(timeout=0)
+        broker.run(broker.start())
+        while len(got) < 5:
+            first.drain_events(timeout=60)
+    others = drained(second, queue, count=15)
+    assert sorted(others + [message.payload for message in got]) == list(range(20))
 
 
 @client_only

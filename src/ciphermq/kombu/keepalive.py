@@ -91,6 +91,10 @@ class KeepAlive:
         if (kept := self._kept.pop(queue, None)) is not None:
             await kept.consumer.close()
 
+    def is_needed(self, queue: str) -> bool:
+        """Return whether a connection keeps `queue` alive."""
+        return queue in self._kept
+
     async def release(self, holder: object) -> None:
         """Forget the connection `holder`, and stop keeping alive the queues that only it needed."""
         for kept in self._kept.values():

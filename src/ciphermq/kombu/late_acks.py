@@ -20,7 +20,7 @@ from celery.app import trace
 from celery.exceptions import Reject
 from kombu.exceptions import EncodeError
 
-from ciphermq._common.telemetry import get_logger
+from ciphermq._common.telemetry import OutageLog, get_logger
 from ciphermq.client.database import failures
 from ciphermq.errors import BatchTooLarge, UsageError
 from ciphermq.kombu import celery_hooks, follow_ups
@@ -61,6 +61,7 @@ def _send(app: Any, send: Callable[..., Any], /, name: str, *args: Any, **option
         return send(name, *args, **options)
     if (kind := follow_ups.kind_of(running, name, options)) is None:
         return send(name, *args, **options)
+    outage = OutageLog(_log, "a task has sent its follow-up", task=running.name)
     while True:
         try:
             result = send(name, *args, **options)
@@ -80,9 +81,10 @@ def _send(app: Any, send: Callable[..., Any], /, name: str, *args: Any, **option
             # those two cases, keep trying to send.
             if not run.has_sent and kind != "chord body":
                 raise _FollowUpNotSent(reason, requeue=True) from error
-            _log.warning("a task waits to send its follow-up", task=running.name, reason=reason)
+            outage.warning("a task waits to send its follow-up", reason=reason)
             time.sleep(FOLLOW_UP_PAUSE)
         else:
+            outage.end()
             run.has_sent = True
             return result
 

@@ -20,12 +20,12 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, nullcontext
-from functools import partial, wraps
+from functools import cached_property, partial, wraps
 from importlib import import_module
 from typing import TYPE_CHECKING, Any, Final
 
 from ciphermq._common.installed import needing
-from ciphermq._common.telemetry import get_logger
+from ciphermq._common.telemetry import OutageLog, get_logger
 from ciphermq.client.database import failures
 from ciphermq.client.database.application import ApplicationSide
 from ciphermq.client.inbox.postgres_tables import TABLES as INBOX_TABLES
@@ -330,6 +330,7 @@ class TransactionalTask(Task):
             # The task has committed, so this error comes from an `on_commit` hook. Only log it. If
             # it were raised, Celery would call the errbacks of a task that has succeeded.
             _log.exception("a task is done, but its `on_commit` hook has failed", task=self.name)
+        self._database_outage.end()
         if not is_new:
             raise Ignore
         for publish in transaction.too_large:
@@ -343,15 +344,22 @@ class TransactionalTask(Task):
         )
         # The task has already committed, so keep retrying the publish here. If we requeued the
         # task, the Inbox would drop it as a duplicate, and its follow-ups would never be sent.
+        outage = OutageLog(_log, "a task has sent its follow-up", task=self.name)
         while True:
             try:
-                return publish()
+                publish()
             except (BatchTooLarge, UsageError):
                 raise
             except Exception as error:  # noqa: BLE001 - Kombu's errors have no common base
-                reason = failures.reason(error)
-                _log.warning("a task waits to send its follow-up", task=self.name, reason=reason)
+                outage.warning("a task waits to send its follow-up", reason=failures.reason(error))
                 time.sleep(TASK_REQUEUE_PAUSE)
+            else:
+                outage.end()
+                return
+
+    @cached_property
+    def _database_outage(self) -> OutageLog:
+        return OutageLog(_log, "a task's database is available again", task=self.name)
 
     def _requeue_if_database_failed(self, error: Exception) -> None:
         # Imported here because the module imports Celery's worker, which a producer doesn't need.
@@ -362,11 +370,11 @@ class TransactionalTask(Task):
         outage = not conflict and inbox is not None and inbox.is_outage(error, self.request.id)
         ours = isinstance(error, InboxError) or (isinstance(error, StoreError) and error.temporary)
         if conflict or outage or ours or failures.is_database_failure(error):
-            _log.warning(
-                "a task is requeued, since its transaction has failed",
-                task=self.name,
-                reason=reason,
+            # During an outage, tasks fail without end, because no delivery attempt is counted.
+            warn = (
+                self._database_outage.warning if outage else partial(_log.warning, task=self.name)
             )
+            warn("a task is requeued, since its transaction has failed", reason=reason)
             time.sleep(0 if conflict else TASK_REQUEUE_PAUSE)
             raise (RejectForOutage if outage else Reject)(reason, requeue=True) from error
 

@@ -8,13 +8,22 @@ Other clients reach the queue by Kombu's name, through the exchange `SHORT_LIVED
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Mapping
 from contextlib import suppress
 from hashlib import sha256
 from typing import Any, Final, NamedTuple
 
+from ciphermq._common import limits
 from ciphermq.client.client import Client
-from ciphermq.errors import AccessRefused, NotFound, PreconditionFailed, Refused, UsageError
+from ciphermq.errors import (
+    AccessRefused,
+    CipherMQError,
+    NotFound,
+    PreconditionFailed,
+    Refused,
+    UsageError,
+)
 from ciphermq.kombu import celery_hooks
 from ciphermq.kombu.arguments import (
     DEAD_LETTER_EXCHANGE,
@@ -54,10 +63,22 @@ class KombuTopology:
         """The dead-letter routes that could not be set yet. Maps Kombu's name of a queue to the
         queue's name at the broker and the route's properties.
         """
+        self._own_queues: set[str] = set()
+        """The short-lived queues that `close` deletes, by Kombu's names."""
 
     async def close(self) -> None:
-        """Let the broker delete this connection's exclusive and auto-delete queues."""
+        """Delete the queues that end with this connection, such as a worker's control queue.
+
+        Other auto-delete queues are left to the broker, because a later connection may still want
+        their messages. The broker also deletes in time whatever can't be deleted now.
+        """
         await self._keep_alive.release(self)
+        for name in map(self._short_lived, self._own_queues):
+            if self._client.connected and not self._keep_alive.is_needed(name):
+                # Workers with the same name share a control queue, so delete only an unused queue.
+                with suppress(CipherMQError, TimeoutError):
+                    async with asyncio.timeout(limits.CLOSE_TIMEOUT):
+                        await self._client.delete_queue(name, if_unused=True)
 
     # --- queues -------------------------------------------------------------------------------
 
@@ -123,6 +144,8 @@ class KombuTopology:
                 await self._client.bind(self._prefix + SHORT_LIVED, name, queue)
                 await self._keep_alive.keep(name, self, exclusive=exclusive)
         self._queues[queue] = name
+        if exclusive or (short_lived and celery_hooks.is_for_one_listener(queue)):
+            self._own_queues.add(queue)
         if short_lived and celery_hooks.is_results(queue):
             return QueueCounts()  # Celery ignores the counts of a result queue
         row = await self._row("queues", name)
@@ -179,6 +202,7 @@ class KombuTopology:
         """Delete a queue; return how many messages it had."""
         name = await self.find(queue)
         self._queues.pop(queue, None)
+        self._own_queues.discard(queue)
         self.routes.bindings.pop(queue, None)
         await self._keep_alive.drop(self._short_lived(queue))
         if name is None or name == self._client.name:
