@@ -224,7 +224,7 @@ MAX_REQUEUE_DELAY: Final = 1 * DAY
 
 MAX_DELAY: Final = 365 * DAY
 """The longest delay that a sender can choose for a message. It equals the lifetime of a
-certificate.
+certificate. Without receipts, a delay must also fit within the receiver's `max_retention_days`.
 """
 
 DEFAULT_PREFETCH: Final = 4096

@@ -152,7 +152,8 @@ class PostgresOutbox(OutboxBase):
             headers: Application headers, sealed like the payload.
             content_type: The payload's media type, sealed like the payload.
             ttl: The time to live, counted from now, or None for no expiry.
-            delay: How long the broker waits before it delivers, at most 365 days.
+            delay: How long the broker waits before it delivers, at most 365 days. Without receipts,
+                the delay must also fit within the receiver's `max_retention_days`.
             at: When the broker delivers, instead of `delay`. A time without a time zone is local
                 time.
             key: An ordering key. Messages with the same key, receiver and queue take effect in
@@ -209,7 +210,8 @@ class PostgresOutbox(OutboxBase):
             exchange: The exchange to send through instead.
             routing_key: The routing key for `exchange`.
             ttl: The time to live, counted from now, or None for no expiry.
-            delay: How long the broker waits before it delivers, at most 365 days.
+            delay: How long the broker waits before it delivers, at most 365 days. Without receipts,
+                the delay must also fit within the receiver's `max_retention_days`.
             at: When the broker delivers, instead of `delay`. A time without a time zone is local
                 time.
             source: A name for where the messages were read from.
@@ -266,7 +268,8 @@ class PostgresOutbox(OutboxBase):
             headers: Application headers, sealed like the payload.
             content_type: The payload's media type, sealed like the payload.
             ttl: The time to live, counted from now, or None for no expiry.
-            delay: How long the broker waits before it delivers, at most 365 days.
+            delay: How long the broker waits before it delivers, at most 365 days. Without receipts,
+                the delay must also fit within the receiver's `max_retention_days`.
             at: When the broker delivers, instead of `delay`. A time without a time zone is local
                 time.
             key: An ordering key. Messages with the same key, receiver and queue take effect in
@@ -326,7 +329,8 @@ class PostgresOutbox(OutboxBase):
             exchange: The exchange to send through instead.
             routing_key: The routing key for `exchange`.
             ttl: The time to live, counted from now, or None for no expiry.
-            delay: How long the broker waits before it delivers, at most 365 days.
+            delay: How long the broker waits before it delivers, at most 365 days. Without receipts,
+                the delay must also fit within the receiver's `max_retention_days`.
             at: When the broker delivers, instead of `delay`. A time without a time zone is local
                 time.
             source: A name for where the messages were read from.
