@@ -60,6 +60,15 @@ class PrivateNetwork:
         while self._cuts:
             _ip("rule", "delete", *self._rule(*self._cuts.pop()))
 
+    def replace(self, name: str) -> None:
+        """Give a host a new kernel's network, which knows none of the earlier connections.
+
+        Cut the host off before you kill its processes, so that no peer hears of their end.
+        """
+        _ip("link", "delete", name)
+        _ip("netns", "delete", name)
+        self._add(name, list(self.places).index(name) + 1)
+
     def _rule(self, source: str, target: str) -> list[str]:
         address = self.places[target].address
         return ["priority", _PRIORITY, "iif", source, "to", address, "blackhole"]
