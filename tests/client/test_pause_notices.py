@@ -74,7 +74,7 @@ class SentRows:
         notice = PauseNotice({base: self.start + until}, is_busy=is_busy)
         return self.store.write(
             paused_rows.postpone(notice, self.start + signed, [self.route], POLICY, self.start + at)
-        )
+        ).news
 
     def resent(self, at, *, reached=None):
         """Review the rows as a relay does. Without `reached`, the receiver is silent."""

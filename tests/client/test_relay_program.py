@@ -266,7 +266,9 @@ async def test_only_overdue_routes_are_reviewed_and_a_new_message_does_not_wait_
     stored.sql("UPDATE @waiting SET sent_ms = 0, again_ms = 1 WHERE seq <= 20")
     stored.add_many([b"healthy"] * 100)
     review, reviewed, totals = overdue.review, [], []
-    monkeypatch.setattr(overdue, "review", lambda *it: reviewed.append(it) or review(*it))
+    monkeypatch.setattr(
+        overdue, "review", lambda *it, **more: reviewed.append(it) or review(*it, **more)
+    )
     async with alice.relay(stored.outbox, progress=totals.append) as relay:
         await until_async(lambda: relay.confirmed == 120)
     assert len(reviewed) == 20

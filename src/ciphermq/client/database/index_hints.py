@@ -70,15 +70,15 @@ def in_range(column: str, *, above: str = str(-(1 << 62)), below: str = str(1 <<
     return f"{column} > (SELECT {above}) AND {column} < (SELECT {below})"
 
 
-def first_rows(select: str, order: str, count: int) -> str:
+def first_rows(select: str, order: str, count: int, *, suffix: str = "") -> str:
     """Return a query for the first `count` rows of `select`, in an `order` that an index provides.
 
     The query has the limit twice. The inner limit is a subquery, whose value the planner can't see.
     If the planner saw it, and expected no more rows than that, it might sort all rows instead of
     using the index. The outer limit is a plain number, which keeps the estimated cost below
-    `jit_above_cost`.
+    `jit_above_cost`. `suffix` follows the inner limit, and is meant for a locking clause.
     """
-    inner = f"{select} ORDER BY {order} LIMIT (SELECT {count:d})"
+    inner = f"{select} ORDER BY {order} LIMIT (SELECT {count:d}){suffix}"
     return f"SELECT * FROM ({inner}) page ORDER BY {order} LIMIT {count:d}"  # noqa: S608
 
 

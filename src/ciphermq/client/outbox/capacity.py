@@ -22,6 +22,11 @@ IF_WAITING: Final = "Is a relay running, and what does it log?"
 IF_SENT: Final = "Is a receiver running, with an Inbox and the right to publish receipts?"
 
 _COUNT_AFTER_MS: Final = 5000
+_MS_PER_DELAYED_ROW: Final = 50
+_LONGEST_REUSE_MS: Final = 3_600_000
+"""Delayed messages can wait for months, and are no sign of a growing backlog. So a count is reused
+for 50 ms for each delayed row that it has read, up to an hour, while its allowance lasts.
+"""
 _COUNT_PARTS: Final = 16
 """A process counts the messages again once it has used 1/16 of the free capacity that its last
 count found.
@@ -105,9 +110,10 @@ def _names(route: Route, keyed: bool) -> object:
     return route.to, route.exchange, route.routing_key, keyed
 
 
-def _allowing(left: int, rows: int, now_ms: int) -> _RouteCount:
+def _allowing(left: int, rows: int, now_ms: int, delayed: int = 0) -> _RouteCount:
     allowed = max(left // _COUNT_PARTS, rows // _ROWS_PER_MESSAGE)
-    return _RouteCount(now_ms, _COUNT_AFTER_MS, allowed)
+    reuse_ms = min(delayed * _MS_PER_DELAYED_ROW, _LONGEST_REUSE_MS)
+    return _RouteCount(now_ms, max(_COUNT_AFTER_MS, reuse_ms), allowed)
 
 
 def _refusing(refusal: str, rows: int, now_ms: int) -> _RouteCount:
@@ -141,14 +147,17 @@ def _count(number: int, route: Route, most: int, now_ms: int) -> Operation[_Rout
     counting = (
         "SELECT count(*), coalesce(sum(count - settled), 0)::bigint,"
         " sum(CASE WHEN attempts > 0 THEN count - settled ELSE 0 END)::bigint, max(attempts),"
+        " count(CASE WHEN due_ms > $3::bigint THEN 1 END),"
         f" (SELECT id {_OWED} ORDER BY seq LIMIT 1) {_OWED}"
     )
     least_id = b""
-    ((rows, count, sent, attempts, oldest),) = yield Sql(counting, number, least_id)
+    ((rows, count, sent, attempts, delayed, oldest),) = yield Sql(
+        counting, number, least_id, now_ms
+    )
     while count >= most and least_id != (least_id := (yield from recovered.counted_from(number))):
-        ((_, count, sent, attempts, oldest),) = yield Sql(counting, number, least_id)
+        ((_, count, sent, attempts, _, oldest),) = yield Sql(counting, number, least_id, now_ms)
     if count < most:
-        return _allowing(most - count, rows, now_ms)
+        return _allowing(most - count, rows, now_ms, delayed)
     why = (
         f"{sent} of them were sent, up to {attempts} times. {IF_SENT}"
         if sent

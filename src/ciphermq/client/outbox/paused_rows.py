@@ -16,7 +16,8 @@ from typing import Final
 from ciphermq._common import limits
 from ciphermq.client.database.index_hints import and_among
 from ciphermq.client.database.operations import Operation, Sql, for_rows, together
-from ciphermq.client.outbox import marks, row_states
+from ciphermq.client.outbox import marks, row_locks, row_states
+from ciphermq.client.outbox.outcomes import ReceiptEffect
 from ciphermq.client.outbox.resending import Receipts, backoff_ms, backoff_sql
 from ciphermq.protocol.pause_notice import PauseNotice
 
@@ -55,24 +56,33 @@ def use_settings(policy: Receipts) -> Operation[None]:
 
 
 def postpone(
-    notice: PauseNotice, signed_ms: int, routes: Collection[int], policy: Receipts, now_ms: int
-) -> Operation[bool]:
+    notice: PauseNotice,
+    signed_ms: int,
+    routes: Collection[int],
+    policy: Receipts,
+    now_ms: int,
+    *,
+    of_jobs: bool = False,
+) -> Operation[ReceiptEffect]:
     """Apply a verified notice to the rows on `routes`, which lead to the notice's receiver.
 
-    Returns whether the notice is news, which explains why other messages have no receipt yet. A
-    punctual retry is no news, or one failing message could keep a lost one from being probed.
+    News explains why other messages have no receipt yet. A punctual retry is no news, or one
+    failing message could keep a lost one from being probed. `of_jobs` is as in `outcomes.settle`.
     """
     # All times come from the signed notice, and none from its arrival. So a broker gains nothing by
     # replaying a notice.
     if signed_ms > now_ms + _CLOCKS_APART_MS:
-        return False
+        return ReceiptEffect(0)
+    named, bases = "id = ANY ($1::bytea[])", list(notice.until_ms)
+    busy = (yield from row_locks.lock(named, bases)) if of_jobs else set()
     rows = yield Sql(
-        "SELECT seq, id, route, count, attempts, sent_ms, again_ms FROM ciphermq_outbox_waiting"
-        " WHERE id = ANY ($1::bytea[])",
-        list(notice.until_ms),
+        "SELECT seq, id, route, count, attempts, due_ms, sent_ms, again_ms"  # noqa: S608
+        f" FROM ciphermq_outbox_waiting WHERE {row_locks.without(named, busy)}",
+        bases,
     )
-    changes, is_news = [], False
-    for seq, base, route, count, attempts, sent_ms, again_ms in rows:
+    changes = []
+    news = latest_due_ms = 0
+    for seq, base, route, count, attempts, due_ms, sent_ms, again_ms in rows:
         wait_ms = backoff_ms(policy, max(attempts, 1))
         until_ms = min(notice.until_ms[base], signed_ms + _LONGEST_PAUSE_MS)
         earlier_ms = again_ms - wait_ms
@@ -81,11 +91,12 @@ def postpone(
             changes.append((seq, until_ms + wait_ms))
             is_first = earlier_ms <= sent_ms
             has_backlog = signed_ms > earlier_ms + backoff_ms(policy, 1) // 2
-            is_news |= is_first or has_backlog or notice.is_busy
+            news += is_first or has_backlog or notice.is_busy
+            latest_due_ms = max(latest_due_ms, due_ms if due_ms <= now_ms else 0)
     if changes:
         yield from together(for_rows(_POSTPONE, changes))
         yield from marks.store(marks.RESEND_AFTER, backoff_ms(policy, 1))
-    return is_news
+    return ReceiptEffect(news, latest_due_ms, is_complete=not busy)
 
 
 def is_paused(base: bytes, route: int, now_ms: int) -> Operation[bool]:

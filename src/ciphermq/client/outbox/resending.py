@@ -16,6 +16,7 @@ A receipt counts as news only if it is the first for some message, or reports a 
 receipts before it. Otherwise a broker could replay an old receipt to keep a sender waiting forever.
 
 A message that its receiver has paused counts as sent at the end of the pause: see `paused_rows`.
+A delayed message counts as sent when it is due, both as a lost message and as evidence.
 """
 
 from __future__ import annotations

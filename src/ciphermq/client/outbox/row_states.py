@@ -43,8 +43,6 @@ IS_SENT_OR_LOST: Final = f"{AWAITS_RECEIPT} AND sent_ms >= 0"
 MAY_BE_SENT_AGAIN: Final = f"again_ms >= {TO_SEND}"
 """The row is neither held nor unconfirmed."""
 
-HAS_NO_RESEND_TIME: Final = f"again_ms <= {LOST}"
-
 # --- assignments --------------------------------------------------------------------------------
 
 SET_HELD: Final = f"again_ms = {HELD}"

@@ -1,0 +1,94 @@
+"""Keeps a service's distant jobs in its Outbox, so that they need no old key.
+
+A delayed message waits at the broker, sealed to the key that its receiver has today. If that key
+rotates, a job for next year keeps the key alive until its hard limit, and then can't be opened. An
+Outbox's rows have no such problem, because the relay re-encrypts them after each rotation.
+
+So the relay *parks* a distant job: the row stays in the Outbox, and is sent shortly before it is
+due. Only the relay of a running `Service` with a key schedule does that, and only for the jobs that
+this service handles itself. Such a service must run when the job is due anyway. Other programs may
+rely on the broker to have a delayed message, for example because they end after sending it.
+
+A parked row looks like a lost one, except that its `sent_ms` is `-due_ms`. An older relay therefore
+sends it at once, as that relay would have done with a new row. The index on `sent_ms` sorts parked
+rows by due time, so our search for lost rows finds those that must leave, and reads no other.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from typing import Final
+
+from ciphermq._common import limits
+from ciphermq.client.database.index_hints import first_rows
+from ciphermq.client.database.operations import Operation, Sql
+from ciphermq.client.identity.files import RotationSettings
+from ciphermq.client.identity.identity import Identity
+from ciphermq.client.outbox import row_locks, row_states
+from ciphermq.client.outbox.outcomes import numbers
+from ciphermq.client.rotation.hard_limit import EARLY_MS
+from ciphermq.client.sending.sealing import Route
+from ciphermq.crypto.pki.dates import DAY_MS
+
+# ruff: noqa: S608 - only constants and numbers are put into statements
+
+PARKED_JOB_LEAD: Final = 7 * limits.DAY  # limit
+"""How long before its due time a parked job leaves the Outbox for the broker. The job leaves later
+if it would otherwise keep a key beyond `retention_days`, but at least an hour before it is due.
+"""
+
+_SHORTEST_LEAD_MS: Final = 3_600_000
+_PARKED_TOGETHER: Final = 1000
+
+
+def horizon_ms(schedule: RotationSettings | None, now_ms: int) -> int:
+    """Return the latest due time of the jobs that belong at the broker now."""
+    latest_ms = now_ms + PARKED_JOB_LEAD * 1000
+    if schedule is not None:
+        # A message that waits at the broker keeps the keys from `record_days + 1` days before it
+        # was sealed: see `rotation.retention`. The oldest of those keys is due for deletion when
+        # this day begins, so the job must be due earlier.
+        day = now_ms // DAY_MS - (schedule.record_days + 1) + schedule.retention_days
+        latest_ms = min(latest_ms, day * DAY_MS - EARLY_MS - 1)
+    return max(latest_ms, now_ms + _SHORTEST_LEAD_MS)
+
+
+class ParkingRule:
+    """Says which rows one relay parks, and until when a row stays parked."""
+
+    def __init__(self, identity: Identity) -> None:
+        self.handled_queues: Collection[str] = ()
+        """The queues that the relay's service handles. It is empty for any other relay, which
+        parks nothing, but leaves parked rows alone until their time.
+        """
+        self._identity = identity
+
+    def applies_to(self, route: Route | None) -> bool:
+        """Return whether the relay parks the distant messages of this route."""
+        name = self._identity.name
+        if route is None or self._identity.settings.rotation is None:
+            return False
+        is_own = route.to == (name,) and not route.exchange
+        return is_own and (route.routing_key or name) in self.handled_queues
+
+    def horizon_ms(self, now_ms: int) -> int:
+        """Return the latest due time of the jobs that belong at the broker now."""
+        return horizon_ms(self._identity.settings.rotation, now_ms)
+
+
+def park(route: int, first: int, horizon_ms: int) -> Operation[set[int]]:
+    """Park the jobs due after `horizon_ms` in a page of a route's rows, from the `seq` `first` on.
+
+    Returns the rows that were left out, because another transaction has locked them.
+    """
+    to_send = (
+        "SELECT route, seq, due_ms, receipts FROM ciphermq_outbox_waiting"
+        # Use BETWEEN, because with `route =` PostgreSQL may scan the primary key.
+        f" WHERE route BETWEEN $1::bigint AND $1::bigint AND {row_states.IS_TO_SEND}"
+        " AND seq >= $2::bigint"
+    )
+    rows = yield Sql(first_rows(to_send, "route, seq", _PARKED_TOGETHER), route, first)
+    seqs = [seq for _, seq, due_ms, receipts in rows if receipts == 1 and due_ms > horizon_ms]
+    if not seqs:
+        return set()
+    return (yield from row_locks.update(row_states.SET_PARKED, f"seq IN ({numbers(seqs)})"))
