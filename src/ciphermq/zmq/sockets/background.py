@@ -23,6 +23,7 @@ from collections.abc import Callable
 from typing import Any, Final
 
 import zmq
+from ciphermq._common import uwsgi
 from ciphermq._common.background import surviving
 from ciphermq._common.process_mark import this_process
 from ciphermq._common.telemetry.logger import get_logger
@@ -59,6 +60,8 @@ class BackgroundSocket(ABC):
         configure(self.socket)
         self._end = end(self.socket)
         self._process = this_process()
+        if uwsgi.will_fork_without_hooks():
+            uwsgi.warn_of_thread("a ZeroMQ socket")
         self._socket_lock = SocketLock(self.socket)
         self._lock = self._socket_lock.lock
         self._pushed = 0.0

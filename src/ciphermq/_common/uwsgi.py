@@ -1,0 +1,56 @@
+"""Recognises a uWSGI process that is about to fork its workers without telling Python.
+
+By default, uWSGI imports the application and then forks, whatever the other threads are doing. If
+one of them is running Python code at that moment, the worker inherits the interpreter's lock in its
+locked state, and hangs before it can run any code of ours. Only uWSGI's settings rule that out.
+"""
+
+from __future__ import annotations
+
+import sys
+import time
+from typing import Final
+
+from ciphermq._common import clock
+from ciphermq._common.telemetry import get_logger
+
+_QUIET: Final = 0.02
+"""Seconds for which the other threads must use no CPU time to count as idle."""
+
+_MOST_CHECKS: Final = 10
+"""How often to check that. The application's own threads may never be idle."""
+
+_log = get_logger("client")
+
+
+def will_fork_without_hooks() -> bool:
+    """Return whether this is the process from which uWSGI forks its workers, without hooks."""
+    uwsgi = sys.modules.get("uwsgi")
+    if uwsgi is None or not hasattr(uwsgi, "worker_id"):
+        return False
+    is_spooler = hasattr(uwsgi, "i_am_the_spooler") and uwsgi.i_am_the_spooler()
+    if uwsgi.worker_id() or uwsgi.mule_id() or is_spooler:
+        return False
+    return "py-call-uwsgi-fork-hooks" not in uwsgi.opt
+
+
+def warn_of_thread(owner: str) -> None:
+    """Warn that `owner`, such as "a client", has a thread that keeps waking in uWSGI's master."""
+    _log.warning(
+        f"{owner} is open in uWSGI's master, so a worker that is forked while its thread is busy "
+        "can hang",
+        remedy="set `py-call-uwsgi-fork-hooks = true` or `lazy-apps = true` in uWSGI's settings",
+    )
+
+
+def wait_for_idle_threads() -> None:
+    """Give the process's other threads a moment to finish their work, before uWSGI forks."""
+    for _ in range(_MOST_CHECKS):
+        before = _cpu_time_of_other_threads()
+        clock.source.sleep(_QUIET)
+        if _cpu_time_of_other_threads() - before < _QUIET / 1000:
+            return
+
+
+def _cpu_time_of_other_threads() -> float:
+    return time.process_time() - time.thread_time()
