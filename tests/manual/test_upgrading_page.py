@@ -60,6 +60,7 @@ def test_the_package_is_built_with_the_version_that_it_reports() -> None:
 def test_other_written_pages_name_no_old_release() -> None:
     # The reference is generated from docstrings, and names the version of each measurement.
     exempt = {*DOCS.glob("reference/*.md"), PAGE, PAGE.with_name("older-releases.md"), FORMATS}
+    exempt.add(ROOT / "SECURITY.md")  # it names the releases that had a vulnerability
     pages = {*ROOT.glob("*.md"), *DOCS.rglob("*.md")} - exempt
     rows = re.findall(r"^\| (\S+) \| `([0-9a-f]{7})", section(PAGE, "Releases"), re.MULTILINE)
     names = [name for row in rows for name in row]
