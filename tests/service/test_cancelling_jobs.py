@@ -23,6 +23,7 @@ from ciphermq.service.calls import call_records
 from ciphermq.testing import InlineBroker
 from service.helpers.handler_stacks import STACKS, Stack, result_of
 from service.helpers.service_processes import started
+from support.security.scheduled import schedule
 from support.waiting import until
 
 HOUR = 3600
@@ -100,23 +101,43 @@ async def test_a_cancellation_shares_the_fate_of_its_transaction(stack, place, b
     assert [each.owing for each in states] == [()] * 3 + [("billing",)] * 2
 
 
-async def test_the_inline_broker_runs_only_the_jobs_that_are_not_cancelled(stack, place):
+async def check_inline(stack, inline, service):
     calls = []
 
-    async def check():
-        cancelled, kept = await cancel_in_each_way(stack, service)
-        run_jobs = inline.run_until_idle_async if stack.is_async else inline.run_until_idle
-        await result_of(run_jobs(service, advance=2 * HOUR))
-        assert calls == kept
-        assert {service.state(job).code for job in cancelled} == {"cancelled"}
-
+    @service.handler(senders="billing")
+    @stack.handler
     async def note(payload, db, message):
         calls.append(message.id)
 
+    cancelled, kept = await cancel_in_each_way(stack, service)
+    run_jobs = inline.run_until_idle_async if stack.is_async else inline.run_until_idle
+    await result_of(run_jobs(service, advance=2 * HOUR))
+    assert calls == kept
+    assert {service.state(job).code for job in cancelled} == {"cancelled"}
+
+
+async def test_the_inline_broker_runs_only_the_jobs_that_are_not_cancelled(stack, place):
     async with AsyncExitStack() as exits:
         inline = exits.enter_context(InlineBroker())
         service = Service("billing", database=await stack.database(place, exits))
-        service.handler(senders="billing")(stack.handler(note))
+        await exits.enter_async_context(service.lifespan())
+        await in_its_thread(stack, check_inline(stack, inline, service))
+
+
+@extended
+@pytest.mark.parametrize(
+    "stack", ["django", "django sqlite", "session sqlite", "session asyncpg async"], indirect=True
+)
+async def test_the_inline_broker_cancels_inside_the_tests_transaction(stack, place):
+    async def check():
+        async with AsyncExitStack() as blocks:
+            inline.use(service, database=await stack.begin_as_a_test(database, blocks))
+            await check_inline(stack, inline, service)
+
+    async with AsyncExitStack() as exits:
+        inline = exits.enter_context(InlineBroker())
+        database = await stack.database(place, exits)
+        service = Service("billing", database=database)
         await exits.enter_async_context(service.lifespan())
         await in_its_thread(stack, check())
 
@@ -263,6 +284,34 @@ def test_a_delayed_job_whose_first_call_has_begun_is_not_cancelled(options, shop
     job = shop.send("block", delay=0.5, **options)
     until(lambda: shop.calls[job])
     assert not shop.cancel(job)
+
+
+def test_a_cancelled_job_that_the_broker_loses_is_no_gap(shop):
+    worker = shop.start_worker()
+    assert shop.cancel(shop.paused_job())
+    worker.stop()
+    until(lambda: worker._runner is None)
+    assert shop.admin.purge("billing") == 1
+    worker = shop.start_worker()
+    shop.wait_for(shop.send(), "done")
+    with worker._runner.database.inbox() as inbox:
+        until(lambda: not inbox.review("billing", [], lambda streams: streams.missing()))
+
+
+def test_a_parked_job_is_counted_as_delayed_and_can_be_cancelled(shop, capsys):
+    def command(*words):
+        run(["outbox", words[0], str(shop.where), *words[1:]])
+        return "".join(capsys.readouterr())
+
+    schedule(shop.broker.identity("billing"))
+    shop.start_worker()
+    job, _ = shop.send(delay=200 * 24 * HOUR), shop.send(delay=HOUR)
+    until(lambda: "0 waiting, 0 without a receipt, 0 failed, 2 delayed (1 p" in command("status"))
+    assert "can't be shortened" in command("retry", job)
+    with ending_with("rollback", shop.web) as db:
+        assert shop.web.cancel(db, job)
+    assert shop.cancel(job)
+    assert "1 failed, 1 delayed\n" in command("status")
 
 
 @extended
