@@ -3,6 +3,7 @@
 import os
 import subprocess
 import sys
+import warnings
 from contextlib import ExitStack, chdir
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -15,6 +16,10 @@ try:
     import pika
 except ModuleNotFoundError:
     sys.exit("This example's client needs pika: pip install pika")
+
+# The client stands for an existing application, so it uses the class that every version of pika 1
+# has. pika 1.5 deprecates that class in favour of one that earlier versions lack.
+warnings.filterwarnings("ignore", "BlockingConnection is deprecated", DeprecationWarning)
 
 ORDERS = ["2 chairs", "1 table", "3 lamps"]
 
