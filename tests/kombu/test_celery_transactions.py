@@ -22,7 +22,7 @@ from ciphermq.kombu import celery_hooks
 from ciphermq.kombu.tasks import TransactionalTask
 from ciphermq.testing import TemporaryBroker
 from kombu import Connection
-from support.sql.databases import Database, django_settings
+from support.sql.databases import Database, django_settings, url_of
 from support.user.pages import programs
 
 pytestmark = [pytest.mark.slow, pytest.mark.extended]
@@ -274,6 +274,37 @@ def test_with_receipts_a_task_that_the_broker_loses_is_sent_again(
     wait_until(lambda: len(database.rows(outcomes)) == 3, logs, pause=0.2)
     assert [done for _, done in database.rows(outcomes)] == [0, 1, 1]
     assert database.rows("SELECT order_id FROM shop_invoice ORDER BY 1") == [(1,), (2,)]
+
+
+@pytest.mark.needs("django")
+def test_a_database_outage_costs_two_workers_no_delivery_attempt_and_one_warning_each(
+    project: Application, temporary: TemporaryBroker, database: Database
+) -> None:
+    python(project, "-m", "django", "migrate")
+    temporary.connect_sync("shop").declare_queue("once", max_tries=3)
+    words = ["worker", "-l", "info", "-c", "1", "--prefetch-multiplier", "1", "-Q", "once"]
+    with psycopg.connect(url_of("postgres", database.server.port), autocommit=True) as server:
+        server.execute(f"ALTER DATABASE {database.name} ALLOW_CONNECTIONS false")
+        try:
+            for name in "ab":
+                project.start(
+                    name, "celery", "-A", "shop.tasks", *words, "-n", name, "--without-mingle"
+                )
+            with Celery(broker="cmq://", set_as_current=False) as app:
+                for number in range(4):
+                    app.send_task("shop.tasks.bill", [number], queue="once")
+                app.pool.force_close_all()
+            wait_until(
+                lambda: all(project.log(name).count("] received") > 7 for name in "ab"),
+                project.logs,
+                pause=0.2,
+            )
+            assert [project.log(name).count("a task is requeued") for name in "ab"] == [1, 1]
+        finally:
+            server.execute(f"ALTER DATABASE {database.name} ALLOW_CONNECTIONS true")
+    invoices = "SELECT order_id FROM shop_invoice ORDER BY 1"
+    wait_until(lambda: len(database.rows(invoices)) >= 4, project.logs, pause=0.2)
+    assert database.rows(invoices) == [(0,), (1,), (2,), (3,)]
 
 
 # --- in this process ------------------------------------------------------------------------------
