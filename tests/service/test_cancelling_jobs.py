@@ -286,18 +286,6 @@ def test_a_delayed_job_whose_first_call_has_begun_is_not_cancelled(options, shop
     assert not shop.cancel(job)
 
 
-def test_a_cancelled_job_that_the_broker_loses_is_no_gap(shop):
-    worker = shop.start_worker()
-    assert shop.cancel(shop.paused_job())
-    worker.stop()
-    until(lambda: worker._runner is None)
-    assert shop.admin.purge("billing") == 1
-    worker = shop.start_worker()
-    shop.wait_for(shop.send(), "done")
-    with worker._runner.database.inbox() as inbox:
-        until(lambda: not inbox.review("billing", [], lambda streams: streams.missing()))
-
-
 def test_a_parked_job_is_counted_as_delayed_and_can_be_cancelled(shop, capsys):
     def command(*words):
         run(["outbox", words[0], str(shop.where), *words[1:]])

@@ -1,7 +1,7 @@
 """Cancels a service's own job in the application's transaction, for `Service.cancel`.
 
 The cancellation marks the job's row of attempts, deletes its waiting row, and adds a failed entry.
-A rollback undoes all of that. The application may keep its transaction open for long, so we don't
+A rollback undoes all three. The application may keep its transaction open for long, so we don't
 take the relay's lock. In PostgreSQL, the others meet the locked rows like this:
 
 - A worker locks the row of attempts before each call of a delayed or paused job. So either the
@@ -11,7 +11,8 @@ take the relay's lock. In PostgreSQL, the others meet the locked rows like this:
 - A second cancellation of the job waits for the first one's transaction.
 
 Only the relay may change the table of ordering keys, so its check for ended messages frees the
-job's key.
+job's key. A cancelled job can't be taken for a gap: a delayed job has no sequence number, and a
+worker has counted a paused job's number as arrived.
 """
 
 from __future__ import annotations
@@ -22,7 +23,6 @@ from ciphermq._common import clock
 from ciphermq.client.database import attempt_rows
 from ciphermq.client.database.attempt_rows import AttemptRow, AttemptState
 from ciphermq.client.database.operations import Operation, Sql
-from ciphermq.client.outbox import cancelled_numbers
 from ciphermq.protocol import ids
 
 CANCELLED_BY_SERVICE: Final = "the service cancelled this job"
@@ -38,7 +38,7 @@ def cancel(service: str, message_id: str) -> Operation[bool]:
     base, index = ids.parse_message_id(message_id)
     # DISTINCT is needed because two transactions in PostgreSQL can both store a route.
     copies = yield Sql(
-        "SELECT DISTINCT w.seq, route, routing_key, due_ms, first_number,"
+        "SELECT DISTINCT w.seq, route, routing_key, due_ms,"
         " receivers = $2::text AND exchange = '' AND receipts > 0 AND count = 1"
         " FROM ciphermq_outbox_waiting w JOIN ciphermq_outbox_route r ON r.id = route"
         " WHERE w.id = $1::bytea",
@@ -46,9 +46,8 @@ def cancel(service: str, message_id: str) -> Operation[bool]:
     )
     if index or len(copies) != 1:
         return False
-    seq, route, routing_key, due_ms, number, is_own_job = copies[0]
-    queue = routing_key or service
-    key = attempt_rows.key_in_outbox(queue, service, base, 0, 1)
+    seq, route, queue, due_ms, is_own_job = copies[0]
+    key = attempt_rows.key_in_outbox(queue or service, service, base, 0, 1)
     # Look before locking. A lock on a running job's row would hold up the job's worker until the
     # application's transaction ends.
     if not (is_own_job and _waits((yield from attempt_rows.read(key)), due_ms)):
@@ -61,7 +60,6 @@ def cancel(service: str, message_id: str) -> Operation[bool]:
             yield from attempt_rows.delete(key)
         return False
     yield from attempt_rows.cancel(key, clock.now_ms())
-    yield from cancelled_numbers.settle(service, queue, route, number, 1)
     yield Sql(
         "INSERT INTO ciphermq_outbox_failed (route, count, code, detail, at_ms, id, bits)"
         " VALUES ($1::bigint, 1, 'cancelled', $2::text, $3::bigint, $4::bytea, $5::bytea)",
