@@ -10,6 +10,7 @@ from __future__ import annotations
 import gc
 import os
 import pickle
+import random
 import select
 import signal
 import traceback
@@ -50,7 +51,7 @@ def fork_with_hooks() -> int:
 def fork_without_hooks() -> int:
     saved = [list(hooks) for hooks in _HOOK_LISTS]
     for hooks in _HOOK_LISTS:
-        hooks[:] = [each for each in hooks if not _is_ours(each)]
+        hooks[:] = [each for each in hooks if not _is_skipped(each)]
     try:
         return fork_with_hooks()
     finally:
@@ -58,8 +59,9 @@ def fork_without_hooks() -> int:
             hooks[:] = former
 
 
-def _is_ours(hook: object) -> bool:
-    return (getattr(hook, "__module__", None) or "").startswith("ciphermq")
+def _is_skipped(hook: object) -> bool:
+    """Return whether this is a hook of ours, or the one that seeds the module `random` anew."""
+    return hook == random.seed or (getattr(hook, "__module__", None) or "").startswith("ciphermq")
 
 
 each_fork = pytest.mark.parametrize(

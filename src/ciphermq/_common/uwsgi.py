@@ -7,7 +7,9 @@ locked state, and hangs before it can run any code of ours. Only uWSGI's setting
 
 from __future__ import annotations
 
+import itertools
 import sys
+import threading
 import time
 from typing import Final
 
@@ -20,6 +22,11 @@ _QUIET: Final = 0.02
 _MOST_CHECKS: Final = 10
 """How often to check that. The application's own threads may never be idle."""
 
+_MOST_WAITS: Final = 100
+"""How many calls wait for idle threads. An import that sends much must not become slow."""
+
+_waits = itertools.count()
+
 _log = get_logger("client")
 
 
@@ -31,7 +38,8 @@ def will_fork_without_hooks() -> bool:
     is_spooler = hasattr(uwsgi, "i_am_the_spooler") and uwsgi.i_am_the_spooler()
     if uwsgi.worker_id() or uwsgi.mule_id() or is_spooler:
         return False
-    return "py-call-uwsgi-fork-hooks" not in uwsgi.opt
+    value = uwsgi.opt.get("py-call-uwsgi-fork-hooks", b"false")
+    return isinstance(value, bytes) and value.lower() in {b"false", b"off", b"no", b"0"}
 
 
 def warn_of_thread(owner: str) -> None:
@@ -44,7 +52,15 @@ def warn_of_thread(owner: str) -> None:
 
 
 def wait_for_idle_threads() -> None:
-    """Give the process's other threads a moment to finish their work, before uWSGI forks."""
+    """In an import that uWSGI's fork will follow, give other threads a moment to finish their work.
+
+    Our threads have a little work left after each blocking call. If that call is the last statement
+    of the application's import, uWSGI would fork in the middle of that work.
+    """
+    if not will_fork_without_hooks() or threading.current_thread() is not threading.main_thread():
+        return
+    if next(_waits) >= _MOST_WAITS:
+        return
     for _ in range(_MOST_CHECKS):
         before = _cpu_time_of_other_threads()
         clock.source.sleep(_QUIET)

@@ -474,11 +474,14 @@ def test_an_owners_errors_are_the_callers(hsm: SoftHsm) -> None:
 
 
 @pytest.mark.extended
-def test_a_child_has_an_owner_of_its_own(hsm: SoftHsm) -> None:
+@pytest.mark.parametrize("fork", ["fork_with_hooks", "fork_without_hooks"])
+def test_a_child_has_an_owner_of_its_own(hsm: SoftHsm, fork: str) -> None:
     """Parent and child use one token, each through its own copy of the module."""
     made = hsm.token().make_p256("x", may=("derive",))
     program = f"""
         import os, sys
+        sys.path.append({str(Path(__file__).parents[2])!r})
+        from support.hookless_fork import {fork} as fork
         from ciphermq.crypto.keystore import keys
         from ciphermq.crypto.keystore.pkcs11.address import TokenAddress
         from ciphermq.crypto.keystore.pkcs11.opener import TokenOpener
@@ -491,7 +494,7 @@ def test_a_child_has_an_owner_of_its_own(hsm: SoftHsm) -> None:
             return True
         assert works()
         for _ in range(3):
-            child = os.fork()
+            child = fork()
             if child == 0:
                 os._exit(0 if works() else 1)
             assert works()

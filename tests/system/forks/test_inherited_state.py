@@ -6,6 +6,7 @@ Sealed AMQP, precomputed encapsulations and ZeroMQ are tested beside their code.
 from __future__ import annotations
 
 import os
+import random
 import secrets
 import sqlite3
 import subprocess
@@ -53,6 +54,11 @@ def in_parent_and_two_children(function):
 )
 def test_random_values_differ(draw):
     assert len(set(in_parent_and_two_children(draw))) == 4
+
+
+def test_a_generator_with_a_state_would_repeat_its_values():
+    """This control shows that the test above can fail."""
+    assert in_child(random.random) == in_child(random.random)
 
 
 def test_signatures_of_one_text_have_different_nonces(broker):

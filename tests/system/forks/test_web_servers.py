@@ -35,6 +35,8 @@ def command(server: str, address: str) -> list[str]:
         return [sys.executable, "-m", "gunicorn", *options.split()]
     options = f"--master --processes 2 --die-on-term --need-app --http-socket {address}"
     options += f" --pythonpath {HERE} --module web_application"
+    if server == "uwsgi-with-hooks":  # as the warning in uWSGI's master advises
+        options += " --py-call-uwsgi-fork-hooks"
     return [sys.executable, "-c", UWSGI, *options.split()]
 
 
@@ -99,7 +101,7 @@ def zeromq_peer(broker: TemporaryBroker, received: list[str]):
         yield f"tcp://127.0.0.1:{port}"
 
 
-@pytest.mark.parametrize("server", ["gunicorn", "uwsgi"])
+@pytest.mark.parametrize("server", ["gunicorn", "uwsgi", "uwsgi-with-hooks"])
 def test_two_workers_send_in_every_way_after_their_master(server, tmp_path):
     from ciphermq import amqp
     from ciphermq.amqp import format as amqp_format
@@ -117,7 +119,9 @@ def test_two_workers_send_in_every_way_after_their_master(server, tmp_path):
             sent = [f"{way} master" for way in ways] + ["once more master"]
             for way in ways:
                 sent += pool.map(get, [way, way])
-        assert ("py-call-uwsgi-fork-hooks" in (tmp_path / "log").read_text()) == (server == "uwsgi")
+        assert ("is open in uWSGI's master" in (tmp_path / "log").read_text()) == (
+            server == "uwsgi"
+        )
         assert [text for text in sent if "Traceback" in text] == []
         assert len(set(sent)) == 3 * len(ways) + 1
 

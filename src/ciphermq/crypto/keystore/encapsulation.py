@@ -8,8 +8,8 @@ directly, combines them as X-Wing does (the suite's KEM, `0x647A`), and continue
 opens it.
 
 The KEM's shared secret stays in memory until it is used, and decrypts only the one session key that
-is wrapped with it. A fork or a VM snapshot could copy the secret, so that it is used twice. The two
-uses would still derive different keys, because the HPKE info differs for each batch.
+is wrapped with it. A forked child drops its copy, but a VM's snapshot could use the secret again.
+The two uses would still derive different keys, because the HPKE info differs for each batch.
 """
 
 from __future__ import annotations

@@ -20,6 +20,7 @@ from typing import Any, Final
 
 from pkcs11 import _pkcs11, exceptions
 
+from ciphermq._common.process_mark import ProcessMark, this_process
 from ciphermq.errors import PinError, TokenAway, TokenError
 
 MODULE_VARIABLE: Final = "CIPHERMQ_PKCS11_MODULE"
@@ -144,7 +145,7 @@ def load(path: str) -> Any:
         ) from error
     if own is not None:
         finalise(own)
-    _loaded[path] = (os.getpid(), module)
+    _loaded[path] = (this_process(), module)
     return module
 
 
@@ -156,7 +157,7 @@ def _own_instance(path: str) -> Any | None:
     """
     if sys.platform != "linux" or not hasattr(os, "memfd_create"):
         return None
-    key = (os.getpid(), path)
+    key = (this_process(), path)
     try:
         if key not in _copies:
             copy = os.memfd_create(Path(path).name)
@@ -190,14 +191,14 @@ def finalise(module: Any) -> None:
         module.finalize()
 
 
-_copies: dict[tuple[int, str], int] = {}
+_copies: dict[tuple[ProcessMark, str], int] = {}
 """The file descriptors of the modules' in-memory copies, by process id and module path.
 
 The descriptors are never closed. A copy is loaded by its path ``/proc/self/fd/N``, and the dynamic
 loader identifies it by that path. So the number N must never be reused for another module.
 """
 
-_loaded: dict[str, tuple[int, Any]] = {}
+_loaded: dict[str, tuple[ProcessMark, Any]] = {}
 """The modules that were loaded directly, rather than from an in-memory copy (see `load`).
 
 Maps a module's path to the id of the process that loaded it, and the module itself.
@@ -214,8 +215,8 @@ def _finalise_inherited(path: str) -> None:
     the inherited state is finalised. Finalising changes only the child's memory, so the parent is
     not affected.
     """
-    pid, inherited = _loaded.get(path, (os.getpid(), None))
-    if inherited is not None and pid != os.getpid():
+    process, inherited = _loaded.get(path, (this_process(), None))
+    if inherited is not None and process.is_inherited():
         with suppress(exceptions.PKCS11Error):
             inherited.finalize()
 

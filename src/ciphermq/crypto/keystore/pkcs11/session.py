@@ -12,7 +12,6 @@ out.
 
 from __future__ import annotations
 
-import os
 import queue
 import threading
 from collections.abc import Callable, Iterator, Sequence
@@ -24,6 +23,7 @@ import pkcs11
 from pkcs11 import Attribute, KeyType, Mechanism, ObjectClass, TokenFlag
 from pkcs11.exceptions import PKCS11Error
 
+from ciphermq._common.process_mark import ProcessMark, this_process
 from ciphermq.crypto.keystore.guarded import Guarded
 from ciphermq.crypto.keystore.pkcs11 import library, objects
 from ciphermq.crypto.keystore.pkcs11.address import TokenAddress
@@ -137,10 +137,10 @@ class ModuleThread:
             self._jobs.get().run(self)
 
 
-_module_threads: Guarded[tuple[int, str], ModuleThread] = Guarded[
-    tuple[int, str], ModuleThread
+_module_threads: Guarded[tuple[ProcessMark, str], ModuleThread] = Guarded[
+    tuple[ProcessMark, str], ModuleThread
 ]().kept_at_forks()
-"""The thread of each PKCS#11 module, by process id and module path.
+"""The thread of each PKCS#11 module, by process and module path.
 
 After a fork, the child process keeps the parent's entries in this map, although it doesn't use
 them. If the child removed those entries, garbage collection would finalise the modules that it has
@@ -154,7 +154,7 @@ def thread_of(path: str) -> ModuleThread:
     A forked child gets a new thread, because its parent's thread did not survive the fork and its
     parent's sessions can't be used.
     """
-    key = (os.getpid(), path)
+    key = (this_process(), path)
     with _module_threads.lock() as owners:
         owner = owners.get(key)
         if owner is None:
