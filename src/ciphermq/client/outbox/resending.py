@@ -153,6 +153,18 @@ def destinations(route: Route) -> list[Destination]:
     return [(route.routing_key or name, name) for name in route.to]
 
 
+class ReceiptEffect(NamedTuple):
+    """What recording a receipt or a pause notice has done."""
+
+    news: int
+    """The number of messages about which it has said something new."""
+    due_ms: int = 0
+    """The latest due time, among its waiting messages whose delay has passed, or 0."""
+    is_complete: bool = True
+    """False if it must be recorded again, because another transaction has locked one of its rows.
+    """
+
+
 class Evidence(NamedTuple):
     """What the receipts so far show about whether a route's messages were lost."""
 
