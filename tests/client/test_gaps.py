@@ -445,6 +445,40 @@ async def test_a_message_that_times_out_on_its_last_attempt_is_a_dead_letter_and
     assert gaps == [[3]]
 
 
+@pytest.mark.parametrize("inbox", ["postgres"], indirect=True)
+async def test_a_dead_letter_after_another_workers_timeout_is_no_gap(
+    broker: Broker, alice: Client, bob: Client, join: Join, inbox: Any, gaps: Reports
+) -> None:
+    await bob.declare_queue("jobs", max_tries=1, ack_timeout_ms=200)
+    async with bob.receiver("jobs", inbox=inbox, on_gap=gaps) as stuck:
+        await send(alice, "1", queue="jobs")
+        assert await stuck.next()
+        async with (await join("bob")).receiver("jobs", inbox=inbox, on_gap=gaps) as other:
+            await broker.until(lambda it: it.engine.queue("dead.jobs") is not None)
+            await bob.update_queue("jobs", ack_timeout_ms=600_000)
+            await stuck.close()
+            await send(alice, "2", "-3", "4", queue="jobs")
+            await take(other, 2)
+            await idle(other, lambda: gaps)
+    assert gaps == [[3]]
+
+
+@pytest.mark.parametrize("inbox", ["postgres"], indirect=True)
+async def test_a_batch_that_one_of_two_workers_refuses_is_one_gap(
+    broker: Broker, alice: Client, bob: Client, join: Join, inbox: Any, gaps: Reports
+) -> None:
+    options = {"inbox": inbox, "max_size": 1000, "on_gap": gaps}
+    async with bob.receiver(**options) as one, (await join("bob")).receiver(**options) as other:
+        running = asyncio.gather(*(each.run(lambda _: None) for each in (one, other)))
+        await broker.until(lambda it: it.consumers == 2)
+        await send(alice, "1", "2" * 2000, "3", "4")
+        await broker.until(lambda _: bool(gaps))
+        one.stop()
+        other.stop()
+        await running
+    assert gaps == [[2]]
+
+
 @pytest.mark.parametrize(("whole_stream", "expected"), [(None, []), (True, [[2]]), (False, [])])
 @pytest.mark.parametrize("excuse", ["ttl", "exchange"])
 async def test_a_queues_expiry_and_an_exchange_excuse_a_gap_by_default(

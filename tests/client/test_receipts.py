@@ -309,6 +309,24 @@ async def test_after_the_brokers_data_is_lost_all_goes_again_at_once(
 
 
 @pytest.mark.embedded_only("it deletes the broker's directory")
+async def test_two_workers_handle_what_the_broker_has_lost_once(
+    broker: Broker, alice: Client, bob: Client, inbox: Inbox, make_outbox: MakeOutbox
+) -> None:
+    stored = make_outbox(receipts=NEVER_AGAIN)
+    queues = [{}, {"queue": "bob"}]  # a batch for each route, and so for each worker
+    sent = [stored.add(b"lost", **route) for route in queues]
+    async with alice.relay(stored.outbox) as relay:
+        await until_async(lambda: relay.confirmed == 2)
+        await broker.stop()
+        shutil.rmtree(broker.settings.storage.directory)
+        await broker.start()
+        await bob.register_key()
+        async with Worker(bob, inbox) as one, Worker(bob, inbox) as other:
+            await relay.drained(TIMEOUT)
+    assert sorted(message_id for message_id, _ in one.handled + other.handled) == sorted(sent)
+
+
+@pytest.mark.embedded_only("it deletes the broker's directory")
 async def test_what_is_added_while_the_broker_is_down_follows_what_it_has_lost(
     broker: Broker,
     alice: Client,
