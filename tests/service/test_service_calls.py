@@ -16,6 +16,7 @@ from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 
 from ciphermq import Message, PostgresInbox, Requeue
+from ciphermq._common.telemetry import outage_log
 from ciphermq.client.receiving.calls import conflicts, handling
 from ciphermq.errors import UsageError
 from ciphermq.service.postgres.database import PostgresDatabase
@@ -237,6 +238,7 @@ def test_only_a_pause_for_the_database_makes_a_service_unready(
     cause, database, broker, shop, monkeypatch, caplog
 ):
     monkeypatch.setattr(handling, "REQUEUE_PAUSE_MAX", 0.05)
+    monkeypatch.setattr(outage_log, "REMINDER", 0)  # so that the log shows each pause
     service, repaired, real = (
         billing_service(),
         threading.Event(),

@@ -40,7 +40,7 @@ _CLIENT_SILENCE_MS: Final = 2 * 3_600_000
 _log = get_logger("client")
 
 
-class _Connection(Protocol):
+class _Closable(Protocol):
     @property
     def closed(self) -> bool: ...
 
@@ -54,12 +54,12 @@ class HardLimit:
     """Enforces `max_retention_days` on one directory of keys, without a broker."""
 
     def __init__(self, directory: Path) -> None:
-        self._client: weakref.ref[_Connection] | None = None
+        self._client: weakref.ref[_Closable] | None = None
         self._failures = OutageLog(_log, None, directory=str(directory))
         self._warned: dict[str, int] = {}
         """For each warning, the day on which it was last logged."""
 
-    def leave_to(self, client: _Connection) -> None:
+    def leave_to(self, client: _Closable) -> None:
         """Delete nothing while `client` is open.
 
         A worker's handler may send before the worker's client has recorded its first check.

@@ -27,7 +27,7 @@ _warned: set[tuple[Path, str]] = set()
 _log = get_logger("client")
 
 
-class _Record(Protocol):
+class _DatedRecord(Protocol):
     @property
     def not_before_ms(self) -> int: ...
 
@@ -39,7 +39,7 @@ def warn_of_long_delay(
     identity: Identity,
     receivers: Iterable[str],
     due_ms: int,
-    record_of: Callable[[str], _Record | None] = lambda _: None,
+    record_of: Callable[[str], _DatedRecord | None] = lambda _: None,
 ) -> None:
     """Warn, once for each receiver, if a message without receipts is due after its key may be gone.
 
@@ -68,7 +68,7 @@ def _longest_delay(schedule: RotationSettings) -> int:
 
 
 def _likely_schedule(
-    identity: Identity, receiver: str, record: _Record | None
+    identity: Identity, receiver: str, record: _DatedRecord | None
 ) -> RotationSettings | None:
     """Return the schedule to assume for a receiver, or None if its key doesn't seem to rotate.
 
