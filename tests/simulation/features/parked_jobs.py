@@ -216,8 +216,8 @@ def a_parked_job_has_its_effect_once_and_not_early(ledger: Ledger) -> Iterator[s
     for number, reminder in enumerate(ledger.record(Parking).reminders):
         if any(at_ms < reminder.due_ms for at_ms in reminder.calls):
             yield f"reminder {number} was called early"
-        # The receipts of the first reminders are no longer kept after some months.
-        outcomes = ("cancelled",) if reminder.is_cancelled else ("done", "unknown")
+        # The Outbox forgets an ended reminder after a week.
+        outcomes = ("cancelled" if reminder.is_cancelled else "done", "unknown")
         is_right = reminder.outcome in outcomes and reminder.effects == (not reminder.is_cancelled)
         if reminder.outcome and not is_right:
             yield f"reminder {number} is {reminder.outcome}, with {reminder.effects} effects"
