@@ -1,13 +1,14 @@
 """Cancels a service's own job in the application's transaction, for `Service.cancel`.
 
-The cancellation marks the job's row of attempts, deletes its waiting row, and adds a failed entry.
-A rollback undoes all three. The application may keep its transaction open for long, so we don't
-take the relay's lock. In PostgreSQL, the others meet the locked rows like this:
+The cancellation marks the job's row of attempts, deletes its waiting row and its hold (see
+`key_holds`), and adds a failed entry. A rollback undoes all that. The application may keep its
+transaction open for long, so we don't take the relay's lock. In PostgreSQL, the others meet the
+locked rows like this:
 
 - A worker locks the row of attempts before each call of a delayed or paused job. So either the
   cancellation sees that call and changes nothing, or the worker sees the cancellation. While the
   transaction is open, the worker returns the job to the broker for a moment.
-- The relay and an operator's commands never wait long for either row.
+- The relay and an operator's commands never wait long for any of these rows.
 - A second cancellation of the job waits for the first one's transaction.
 
 Only the relay may change the table of ordering keys, so its check for ended messages frees the
@@ -23,6 +24,7 @@ from ciphermq._common import clock
 from ciphermq.client.database import attempt_rows
 from ciphermq.client.database.attempt_rows import AttemptRow, AttemptState
 from ciphermq.client.database.operations import Operation, Sql
+from ciphermq.client.outbox.order import key_holds
 from ciphermq.protocol import ids
 
 CANCELLED_BY_SERVICE: Final = "the service cancelled this job"
@@ -60,12 +62,26 @@ def cancel(service: str, message_id: str) -> Operation[bool]:
             yield from attempt_rows.delete(key)
         return False
     yield from attempt_rows.cancel(key, clock.now_ms())
+    yield from key_holds.delete((base, route))
     yield Sql(
         "INSERT INTO ciphermq_outbox_failed (route, count, code, detail, at_ms, id, bits)"
         " VALUES ($1::bigint, 1, 'cancelled', $2::text, $3::bigint, $4::bytea, $5::bytea)",
         *(route, CANCELLED_BY_SERVICE, clock.now_ms(), base, b"\x01"),
     )
     return True
+
+
+def forget_before(before_ms: int) -> Operation[None]:
+    """Delete the failed entries of the jobs that the service cancelled before `before_ms`.
+
+    An application may move reminders all day, and no operator needs to look at those entries. No
+    index has their times, so this reads the whole table.
+    """
+    yield Sql(
+        "DELETE FROM ciphermq_outbox_failed"
+        " WHERE code = 'cancelled' AND detail = $1::text AND at_ms < $2::bigint",
+        *(CANCELLED_BY_SERVICE, before_ms),
+    )
 
 
 def _waits(row: AttemptRow | None, due_ms: int) -> bool:
