@@ -244,6 +244,9 @@ class Server:
         # The catalog needs no `published` events. Publishes are recorded with
         # `Catalog.note_published`, which has more details.
         engine.on_event(catalog.note_event, published=False)
+        # Once an ack is stored, its message is gone, and nothing could tell a restarted server the
+        # ack's time. So the time must be safe first.
+        engine.on_ack_write(catalog.spool_notes)
         engine.on_group_change(self.context.keys.note_change)
         engine.on_loss(self._announce_loss)
         engine.clock.on_change(self._follow_clock)

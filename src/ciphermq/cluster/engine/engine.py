@@ -855,6 +855,15 @@ class RabbitEngine:
         del published
         self._store.events.append(callback)
 
+    def on_ack_write(self, callback: Callable[[], None]) -> None:
+        """Call `callback` after each ``acked`` event, because acks go to RabbitMQ one by one."""
+
+        def after_event(event: str, _batch_id: bytes, _messages: int, _at_ms: int) -> None:
+            if event == "acked":
+                callback()
+
+        self._store.events.append(after_event)
+
     def tell_servers(self, group: str) -> None:
         """Tell the other servers that a key record or a CRL has changed.
 

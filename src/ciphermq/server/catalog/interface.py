@@ -40,6 +40,9 @@ class CatalogExtension(Protocol):
     def note_event(self, event: str, internal_id: bytes, at_ms: int) -> None:
         """Record an event that the engine reports for a message. Never blocks."""
 
+    def spool_notes(self) -> None:
+        """Write the recorded metadata to a file in which it survives a kill of the server."""
+
 
 class Catalog(Protocol):
     """Stores the clients' key records and the metadata of batches.
@@ -105,6 +108,9 @@ class Catalog(Protocol):
         Events are ``published``, ``delivered``, ``acked`` and ``dead``. The method can be passed
         directly to `Engine.on_event`.
         """
+
+    def spool_notes(self) -> None:
+        """Make the extension's metadata survive a kill of the server. Waits for no disk sync."""
 
     async def trace(self, batch_id: bytes) -> dict[str, Any] | None:
         """Return everything recorded of a batch, including buffered rows, or None if unknown.

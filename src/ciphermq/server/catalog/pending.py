@@ -190,6 +190,11 @@ class MetadataNotes:
         elif self.extension is not None:
             self.extension.note_event(event, batch_id, at_ms)
 
+    def spool_notes(self) -> None:
+        """Make the extension's metadata survive a kill of the server."""
+        if self.extension is not None:
+            self.extension.spool_notes()
+
 
 def _pop_oldest(rows: dict[bytes, R], limit: int) -> list[R]:
     return [rows.pop(name) for name in list(islice(rows, limit))]

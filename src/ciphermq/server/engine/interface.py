@@ -457,6 +457,9 @@ class Engine(Protocol):
         ``published`` events.
         """
 
+    def on_ack_write(self, callback: Callable[[], None]) -> None:
+        """Call `callback` after the ``acked`` events of some acks, and before those are stored."""
+
     def tell_servers(self, group: str) -> None:
         """Send a notice to any other servers that share these queues.
 

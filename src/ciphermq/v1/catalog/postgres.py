@@ -95,6 +95,10 @@ class V1PostgresCatalog(V1Catalog, PostgresExtension):
         if self._pending.event(event, internal_id, at_ms) and self._spool is not None:
             self._spool.add_event(event, internal_id, at_ms)
 
+    def spool_notes(self) -> None:
+        if self._spool is not None:
+            self._spool.write()
+
     async def trace_message(self, message_id: str) -> dict[str, str | None] | None:
         row = await self._catalog.flush_and_fetch(statements.TRACE_MESSAGE, message_id)
         return None if row is None else dict(row)
