@@ -150,7 +150,8 @@ class ParkedJobs(Feature):
         """Let a few days pass at once, on all machines."""
         world = self.world
         world.happened("days pass", str(_STEP_DAYS))
-        for each in (world.operator, *world.programs.values()):
+        world.operator.machine.slept += _STEP_DAYS * DAY
+        for each in world.programs.values():
             each.machine.slept += _STEP_DAYS * DAY
 
 
