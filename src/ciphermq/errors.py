@@ -624,6 +624,8 @@ class CatalogError(CipherMQError):
 
     is_outage: bool = False
     """Whether PostgreSQL is down or not ready, so that waiting may help."""
+    is_undecryptable: bool = False
+    """Whether the catalog has a client's key but can't decrypt it. A new registration helps."""
 
 
 class ClusterError(CipherMQError):

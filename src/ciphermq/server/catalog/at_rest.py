@@ -46,10 +46,11 @@ _KEY_SIZE: Final = 32
 _KEY_TEXT: Final = re.compile(r"\s*([0-9a-fA-F]{64})\s*", re.ASCII)
 
 
-class UndecryptableKey(CatalogError):
-    """The catalog has a client's key, but that key can't be decrypted."""
-
-    code = CatalogError.code
+def undecryptable_key(message: str) -> CatalogError:
+    """Return the error for a client's stored key that can't be decrypted."""
+    error = CatalogError(message)
+    error.is_undecryptable = True
+    return error
 
 
 class AtRestKey:
@@ -164,7 +165,7 @@ class AtRestKey:
         try:
             return self._cipher.decrypt(sealed[:_NONCE_SIZE], sealed[_NONCE_SIZE:], associated)
         except (InvalidTag, ValueError):
-            raise UndecryptableKey(
+            raise undecryptable_key(
                 f"the stored key record of {client!r} can't be decrypted: the catalog was changed "
                 "by something other than this server; have the client register its key again"
             ) from None
