@@ -109,7 +109,9 @@ class Run:
         self.events: defaultdict[str, list[dict[str, Any]]] = defaultdict(list)
         self.on: dict[str, Callable[[], object]] = {}
         """What to call at each event of a kind."""
-        self.program = sender.V1Sender(file, V1Peer.of(file), keys, dialect, self._say)
+        self.program = sender.V1Sender(
+            file, V1Peer.of(file), keys, dialect, self._say, reads_pipe=True
+        )
         self._input: asyncio.Queue[list[bytes]] = asyncio.Queue()
         self._written = 0
         self._is_reading = False
@@ -209,6 +211,57 @@ async def test_losing_an_idle_connection_costs_no_attempt(
         await run.send()
     await run.end()
     assert (run.program.acknowledged, run.events["retry"]) == (4, [])
+
+
+def shorten_connect_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Make every file imply a time limit that allows only one attempt to connect."""
+    pace = SenderFile.pace.fget
+    short = {"tcp_connect_timeout_secs": connection.RETRY_PAUSE}
+    monkeypatch.setattr(
+        SenderFile, "pace", property(lambda file: pace(file).model_copy(update=short))
+    )
+
+
+async def test_a_sender_on_a_pipe_outlasts_an_outage_and_reports_it_once(
+    server: Server, start: Start, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    run, attempts = await start(), []
+    await run.send()
+    await server.stop()
+    connect = V1Peer.connect
+
+    def connect_without_hurry(peer: V1Peer, limit: float) -> Any:
+        attempts.append(limit)
+        return connect(peer, 60.0)
+
+    monkeypatch.setattr(V1Peer, "connect", connect_without_hurry)
+    shorten_connect_timeout(monkeypatch)
+    run.write(1)
+    await until_async(lambda: len(attempts) > 5 or run.task.done())
+    await server.start()
+    await run.idle()
+    assert server.lines("ann") == server.lines("bob") == [1, 2]
+    assert (len(run.events["away"]), run.events["retry"]) == (1, [])
+
+
+@pytest.mark.parametrize("kind", ["1.4.0", "1.4", "1.5"])
+async def test_a_file_of_1x_keeps_its_time_limit_for_an_outage(
+    server: Server, start: Start, monkeypatch: pytest.MonkeyPatch, kind: str
+) -> None:
+    run = await start(kind)
+    await server.stop()
+    shorten_connect_timeout(monkeypatch)
+    with pytest.raises(connection.UNAVAILABLE):
+        await run.send()
+
+
+async def test_a_sender_on_a_pipe_gives_up_on_a_server_that_it_never_reached(
+    server: Server, start: Start, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await server.stop()
+    shorten_connect_timeout(monkeypatch)
+    with pytest.raises(connection.UNAVAILABLE):
+        await start()
 
 
 async def test_a_key_that_changed_while_the_connection_was_dead_is_noticed(

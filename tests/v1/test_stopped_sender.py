@@ -44,6 +44,7 @@ def run_in_shell(command: str) -> None:
     [
         pytest.param(signal.SIGINT, False, [], 130, id="Ctrl-C"),
         pytest.param(signal.SIGTERM, False, ["--json"], -signal.SIGTERM, id="SIGTERM"),
+        pytest.param(signal.SIGHUP, True, [], -signal.SIGHUP, id="the terminal closes"),
         pytest.param(signal.SIGINT, True, [], 130, id="Ctrl-C ends tee too"),
         pytest.param(None, True, ["--json"], 1, id="the output's reader ends"),
     ],

@@ -7,6 +7,7 @@ import json
 import ssl
 import time
 from collections.abc import AsyncIterator
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -41,9 +42,9 @@ class Site:
         if trusted:
             (self.directory / "ca.crt").write_bytes((made / "ca.crt").read_bytes())
 
-    def peer(self, program: str, *, check: bool = True) -> V1Peer:
+    def peer(self, program: str, *, check: bool = True, address: str = ADDRESS) -> V1Peer:
         values = {
-            "server_address": ADDRESS,
+            "server_address": address,
             "server_port": self.port,
             "exchange_name": "exchange",
             "queue_name": "queue",
@@ -115,3 +116,11 @@ async def test_a_programs_connection_has_keepalives(site) -> None:
     connection = await site.peer("sender").connect(60)
     assert keepalives_to(site.port) == [Keepalives()]
     await connection.close()
+
+
+@pytest.mark.parametrize("program", ["receiver", "sender", "sender of 1.5"])
+async def test_a_final_dot_in_the_address_is_not_part_of_the_name(site: Site, program: str) -> None:
+    site.present("mq.example.com")
+    peer = site.peer(program, address="mq.example.com.")
+    await connect(replace(peer, host=ADDRESS))
+    assert site.handshakes == 1

@@ -30,8 +30,8 @@ def make(
 ) -> None:
     """Make the certificates of a CipherMQ 1.x deployment: authority, server, clients.
 
-    Use this only for a deployment that still has 1.x clients. Otherwise use `ciphermq init`, which
-    is safer.
+    Use this for `ciphermq sender`, `ciphermq receiver` and other 1.x clients. Otherwise use
+    `ciphermq init`, which is safer.
     """
     from ciphermq.deployment import DEFAULT_HOSTS
     from ciphermq.v1 import certificates

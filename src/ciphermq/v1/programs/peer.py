@@ -70,12 +70,15 @@ class V1Peer:
         )
         # A 1.5 sender expects the server's certificate to name the address that it connects to. All
         # other clients of 1.x expect "localhost", so their files accept that name too.
+        # An address may end with the dot of a fully qualified name, which certificates leave out.
+        address = file.server_address
+        own_names = (address.removesuffix(".") or address, address)
         if not tls.check_hostname:
             server_names = ServerNames(LOCALHOST)
         elif file.generation is Generation.V1_5:
-            server_names = ServerNames(file.server_address)
+            server_names = ServerNames(*own_names)
         else:
-            server_names = ServerNames(file.server_address, LOCALHOST)
+            server_names = ServerNames(*own_names, LOCALHOST)
         return cls(
             file.server_address,
             file.server_port,

@@ -11,12 +11,14 @@ from ciphermq.v1.programs.peer import Reporter
 class WaitingReport:
     """Reports an outage's beginning, each new reason, a rare reminder, and the end."""
 
-    def __init__(self, say: Reporter) -> None:
+    def __init__(self, say: Reporter, event: str = "lost") -> None:
+        """Report failures to `say`, under the name `event`."""
+        self._event = event
         self._outage = OutageLog(_Lines(say), "recovered")
 
     def failed(self, line: str) -> None:
         """Note a failed attempt, which `line` explains."""
-        self._outage.warning("lost", reason=line)
+        self._outage.warning(self._event, reason=line)
 
     def succeeded(self) -> None:
         """Note a successful attempt."""
