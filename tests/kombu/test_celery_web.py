@@ -62,8 +62,9 @@ async def view(number: int):
 
 FORKED = """
 import os, time
-from tasks import add
+from tasks import add, app
 
+app.conf.result_backend_thread_safe = os.path.exists("thread-safe")
 assert add.delay(0, 0).get(timeout=60) == 0  # in the master, before it forks
 
 
@@ -137,6 +138,7 @@ def test_every_request_gets_its_result(
     wait_until(lambda: len(sessions) == 1)
 
 
+@pytest.mark.parametrize("thread_safe", [False, True], ids=["by-default", "thread-safe-backend"])
 @pytest.mark.parametrize(
     "command",
     [
@@ -146,8 +148,11 @@ def test_every_request_gets_its_result(
     ids=["gunicorn", "uwsgi"],
 )
 def test_each_forked_process_gets_its_own_results_after_the_master_has_called_a_task(
-    shop: Application, broker: Broker, command: str
+    shop: Application, broker: Broker, command: str, thread_safe: bool
 ) -> None:
+    (shop.directory / "thread-safe").unlink(missing_ok=True)
+    if thread_safe:
+        (shop.directory / "thread-safe").touch()
     address, sessions = f"127.0.0.1:{free_port()}", broker.server.context.sessions
     server = shop.start("web", *command.format(address).split())
     shop.wait_for("web", "Listening at" if "gunicorn" in command else "spawned uWSGI worker 3")

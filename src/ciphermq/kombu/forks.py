@@ -19,11 +19,19 @@ from ciphermq._common.process_mark import PerProcess, this_process
 class _ProcessLocal:
     """Acts as a `threading.local` that is empty again in a forked child."""
 
-    def __init__(self, local: object) -> None:
+    def __init__(self, app: Any, local: object) -> None:
         parent = this_process()
-        vars(self)["_locals"] = PerProcess(
-            lambda: threading.local() if parent.is_inherited() else local
-        )
+
+        def make() -> object:
+            if not parent.is_inherited():
+                return local
+            # With `result_backend_thread_safe`, Celery keeps the backend in the app itself, and it
+            # would wait on the parent's queue. Celery reads the queue's name from this object
+            # before a call uses the backend, so we can drop the backend here.
+            vars(app)["_backend_cache"] = None
+            return threading.local()
+
+        vars(self)["_locals"] = PerProcess(make)
 
     def _local(self) -> object:
         return vars(self)["_locals"].get()
@@ -42,9 +50,7 @@ def separate_results(app: Any) -> None:
     """Keep later children of this process from sharing the result queues of a Celery `app`."""
     local, backend = vars(app).get("_local"), app.backend
     rpc = sys.modules.get("celery.backends.rpc")
-    # With `result_backend_thread_safe`, Celery keeps the backend elsewhere. A child would then wait
-    # on its parent's queue for results that are sent to its own.
-    if rpc is None or not isinstance(backend, rpc.RPCBackend) or backend.thread_safe:
+    if rpc is None or not isinstance(backend, rpc.RPCBackend):
         return
     if local is not None and not isinstance(local, _ProcessLocal):
-        vars(app)["_local"] = _ProcessLocal(local)
+        vars(app)["_local"] = _ProcessLocal(app, local)
