@@ -3,27 +3,31 @@
 from __future__ import annotations
 
 import asyncio
+import secrets
 import sqlite3
 import threading
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AsyncExitStack, closing, contextmanager, suppress
 
+import psycopg
 import pytest
 import sqlalchemy
 from sqlalchemy.orm import Session
 
-from ciphermq import Message, Receipts, Service
+from ciphermq import Message, PostgresOutbox, Receipts, Service
 from ciphermq._common import clock
 from ciphermq.cli.main import run
-from ciphermq.client.outbox import job_cancellation
-from ciphermq.errors import UsageError
+from ciphermq.client.outbox import job_cancellation, outcomes
+from ciphermq.errors import StoreError, UsageError
 from ciphermq.protocol import ids
 from ciphermq.service.calls import call_records
 from ciphermq.testing import InlineBroker
 from service.helpers.handler_stacks import STACKS, Stack, result_of
 from service.helpers.service_processes import started
 from support.security.scheduled import schedule
+from support.sql.databases import url_of
+from support.sql.postgres import PASSWORD
 from support.waiting import until
 
 HOUR = 3600
@@ -232,7 +236,7 @@ def slow_clock(monkeypatch):
 
 def test_a_job_can_be_cancelled_before_any_worker_has_run(shop):
     job = shop.send(delay=HOUR, topic="reminders")
-    assert shop.cancel(job)
+    assert shop.cancel(f" {job}\r\n")  # as a form may supply it
     assert shop.web.state(job).code == "cancelled"
 
 
@@ -299,7 +303,51 @@ def test_a_parked_job_is_counted_as_delayed_and_can_be_cancelled(shop, capsys):
     with ending_with("rollback", shop.web) as db:
         assert shop.web.cancel(db, job)
     assert shop.cancel(job)
-    assert "1 failed, 1 delayed\n" in command("status")
+    assert "0 failed, 1 cancelled, 1 delayed\n" in command("status")
+
+
+def test_cancelled_jobs_are_no_failures_for_operators_and_expire(shop, capsys):
+    def command(*words):
+        assert run(["outbox", words[0], str(shop.where), *words[1:]]) == 0
+        return "".join(capsys.readouterr())
+
+    def prune(before_ms):
+        worker._runner.database.update_history(outcomes.prune(before_ms))
+
+    worker = shop.start_worker()
+    moved, stopped = shop.send(delay=HOUR), shop.send(delay=HOUR)
+    assert shop.cancel(moved)
+    assert "0 failed, 1 cancelled" in command("status")
+    assert command("retry", "--all") == "0 messages to be sent again\n"
+    command("cancel", stopped)
+    listed = command("failed")
+    assert (moved in listed, stopped in listed, "lists 1 job" in listed) == (False, True, True)
+    assert moved in command("failed", "--json")
+
+    prune(clock.now_ms() - HOUR * 1000)
+    assert shop.web.state(moved).code == "cancelled"
+    prune(clock.now_ms() + HOUR * 1000)
+    assert [shop.web.state(job).status for job in (moved, stopped)] == ["unknown", "failed"]
+
+
+def test_the_status_says_that_a_key_waits_for_a_delayed_job(shop, capsys):
+    shop.start_worker()
+    first, _ = shop.send(key=7, delay=HOUR), shop.send(key=7)
+    shop.wait_for(first, "sent")
+    run(["outbox", "status", str(shop.where)])
+    said = capsys.readouterr().out
+    assert f"1 behind {first} (delayed) for billing: it is due at 2" in said
+    assert "dead letter" not in said
+
+
+def test_a_key_is_freed_even_if_the_cancellation_is_forgotten_before_a_relay_runs(shop):
+    first = shop.send(key=7, on_reject="hold", delay=HOUR)
+    last = shop.send(key=7)
+    assert shop.cancel(first)
+    assert run(["outbox", "forget-failed", str(shop.where)]) == 0
+    assert shop.web.state(first).status == "unknown"
+    shop.start_worker()
+    shop.wait_for(last, "done")
 
 
 @extended
@@ -411,6 +459,69 @@ def test_only_one_of_two_cancellations_of_a_job_succeeds(outcome, shop):
         until(lambda: db.execute(waits).fetchall())
     assert second.result() == (outcome == "rollback")
     assert len(shop.sql("SELECT 1 FROM ciphermq_outbox_failed")) == 1
+
+
+@in_postgres
+def test_a_receipt_does_not_wait_for_the_hold_of_a_job_that_is_being_cancelled(shop, slow_clock):
+    """The job is done, but the slow clock lets it be cancelled before its receipt is recorded."""
+    shop.start_worker()
+    shop.wait_for(shop.send(), "done")
+    ((token,),) = shop.sql("SELECT token FROM ciphermq_outbox_relay")
+    receipts = ids.receipt_queue("billing", token)
+    shop.admin.pause_queue(receipts)
+    job = shop.send(delay=0.2, key=7, on_reject="hold")
+    until(lambda: shop.admin.queue_info(receipts)["messages_ready"])
+    until(lambda: shop.calls[job] and not shop.sql("SELECT 1 FROM ciphermq_service_attempts"))
+    with ending_with("rollback", shop.web) as db:
+        assert shop.web.cancel(db, job)
+        shop.admin.resume_queue(receipts)
+        shop.wait_for(shop.send(), "done")
+    shop.wait_for(job, "done")
+    assert not shop.sql("SELECT 1 FROM ciphermq_outbox_failed")
+
+
+@in_postgres
+def test_a_snapshot_from_before_a_jobs_first_call_cannot_cancel_it(shop, slow_clock):
+    shop.start_worker()
+    shop.admin.pause_queue("billing")
+    begun, waiting = shop.send("block", delay=0.2), shop.send(delay=2 * HOUR)
+    until(lambda: shop.copies() == 2)
+    with psycopg.connect(shop.where) as db:
+        db.isolation_level = psycopg.IsolationLevel.REPEATABLE_READ
+        assert shop.web.cancel(db, waiting)
+        shop.admin.resume_queue("billing")
+        until(lambda: shop.calls[begun])
+        # The application gets its driver's own error, after which it repeats its transaction.
+        with pytest.raises(psycopg.errors.SerializationFailure):
+            shop.web.cancel(db, begun)
+        db.rollback()
+        assert [shop.web.cancel(db, job) for job in (begun, waiting)] == [False, True]
+
+
+def test_a_role_that_only_sends_is_told_what_cancelling_needs(database, broker):
+    def cancel():
+        with service.transaction() as db:
+            return service.cancel(db, job)
+
+    role = f"role_{secrets.token_hex(6)}"
+    grant = f"GRANT SELECT, INSERT, UPDATE, DELETE ON ALL TABLES IN SCHEMA public TO {role}"
+    database.execute(PostgresOutbox.schema_sql())
+    database.execute(f"CREATE ROLE {role} LOGIN PASSWORD '{PASSWORD}'; {grant}")
+    database.execute("REVOKE CREATE ON SCHEMA public FROM PUBLIC")
+    url = url_of(database.name, database.server.port, user=role)
+    service = Service("billing", database=url, identity=broker.identity("billing"))
+    with service.transaction() as db:
+        job = service.send(db, "job", to="billing", delay=HOUR)
+    with pytest.raises(StoreError, match="needs CREATE on the schema"):
+        cancel()
+    database.execute(Service.schema_sql())
+    with pytest.raises(StoreError, match=r"grant .* on the tables ciphermq_service\*"):
+        cancel()
+    database.execute(f"GRANT SELECT ON ciphermq_service_schema TO {role}")
+    with pytest.raises(StoreError, match="ciphermq_service_attempts"):
+        cancel()
+    database.execute(grant)
+    assert cancel()
 
 
 # --- mistakes -----------------------------------------------------------------------------------

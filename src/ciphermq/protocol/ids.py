@@ -197,7 +197,7 @@ def message_id(batch_id: bytes, index: int) -> str:
 def parse_message_id(text: str | uuid.UUID) -> tuple[bytes, int]:
     """Split a message id into batch id and index. Raises `UsageError` for an invalid id."""
     try:
-        value = uuid.UUID(str(text)).int  # a database's uuid column yields a UUID object
+        value = uuid.UUID(str(text).strip()).int  # a database's uuid column yields a UUID object
     except ValueError:
         raise UsageError(f"{text!r} is not a message id (a UUID was expected)") from None
     batch_id = (value & ~_INDEX_MASK).to_bytes(16, "big")

@@ -71,6 +71,8 @@ class OutboxHints:
 
         `retryable_for` has the receivers for which that message can be retried.
         """
+        from ciphermq.crypto.pki import dates
+
         first, status = key.first_id, key.first_status
         # If the message is stored once for several receivers, `--to` can't select one of them. So
         # add `--to` only for a single receiver.
@@ -79,7 +81,11 @@ class OutboxHints:
         retry = self.outbox("retry", first, *only_this_copy)
         can_retry = retryable_for.issuperset(key.receivers)
         steps = {}
-        if status == "rejected":
+        advice = _PAUSED_ADVICE if key.first_is_paused else _ADVICE[status]
+        if key.first_due_ms and status in ("waiting", "sent"):
+            status, advice = "delayed", f"it is due at {dates.to_text(key.first_due_ms)}"
+            steps["to go on without it"] = cancel
+        elif status == "rejected":
             steps["to have it handled"] = _dead("redrive", key.queue, key.receivers, first)
             if can_retry:
                 steps["to replace its dead letter, if that is lost"] = retry
@@ -94,7 +100,6 @@ class OutboxHints:
         elif status == "done":
             steps["to release the key"] = cancel
         receivers = ",".join(key.receivers)
-        advice = _PAUSED_ADVICE if key.first_is_paused else _ADVICE[status]
         heading = f"  {key.held:,} behind {first} ({status}) for {receivers}: {advice}"
         return [heading, *(f"    {purpose}: {command}" for purpose, command in steps.items())]
 
