@@ -56,7 +56,7 @@ def note(what, name):
 @app.task
 def job(name, until=None):
     note("start", name)
-    while until and not os.path.exists(until):
+    while until and not os.path.exists(until.format(worker=WORKER)):
         time.sleep(0.05)
     note("end", name)
 """

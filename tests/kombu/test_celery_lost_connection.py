@@ -19,7 +19,7 @@ from support.queues.broker import Broker
 
 pytestmark = pytest.mark.extended
 
-POOLS = ["prefork", "threads", "gevent", "eventlet"]
+POOLS = ["prefork", "threads", "gevent", "eventlet", "solo"]
 
 
 @pytest.fixture
@@ -67,18 +67,24 @@ def test_a_prefetched_task_that_has_gone_to_another_worker_is_not_started(
     )
     # The first worker has to skip more tasks in a row than Python allows nested calls for.
     prefetched = dict.fromkeys([*POOLS, "prefork-buffered"], 3) | {"prefork": 400}
-    for queue, count in prefetched.items():
-        app.send_task("tasks.job", [f"{queue}-running", "go"], queue=queue)
-        for number in range(count):
-            app.send_task("tasks.job", [f"{queue}-{number}"], queue=queue)
+    for queue in prefetched:
+        app.send_task("tasks.job", [f"{queue}-running", "go-{worker}"], queue=queue)
     workers = shop.workers(one_at_a_time(prefetched))
     wait_until(lambda: len(shop.runs()) == len(workers), shop.logs)
-    wait_for_queues(broker, shop, prefetched)
+    # Celery sends acks from its loop, which a task blocks in the `solo` pool. So that pool's
+    # running task is unacked, and is the only one that may start twice. In Celery 5.5, a second
+    # task blocks a green pool's loop too, so we send it only after the first task's ack.
+    wait_for_queues(broker, shop, dict.fromkeys(prefetched, 0) | {"solo": 1})
+    for queue, count in prefetched.items():
+        for number in range(count):
+            app.send_task("tasks.job", [f"{queue}-{number}"], queue=queue)
+    wait_for_queues(broker, shop, prefetched | {"solo": prefetched["solo"] + 1})
 
     # The workers are stopped, so that the other worker is sure to reach the broker first.
     for worker in workers.values():
         worker.send_signal(signal.SIGSTOP)
     broker.run(broker.restart())
+    (shop.directory / "go-other").touch()
     other = shop.worker("other", "-P", "solo", "-Q", ",".join(workers), "--without-mingle")
     wait_for_queues(broker, shop, dict.fromkeys(workers, 0))
     other.terminate()
@@ -87,14 +93,28 @@ def test_a_prefetched_task_that_has_gone_to_another_worker_is_not_started(
         worker.send_signal(signal.SIGCONT)
     wait_until(lambda: all(consumers(broker, queue) for queue in workers), shop.logs)
 
-    (shop.directory / "go").touch()
     for queue in workers:
+        (shop.directory / f"go-{queue}").touch()
         app.send_task("tasks.job", [f"{queue}-last"], queue=queue)
     wait_until(lambda: {(f"{name}-last", name) for name in workers} <= {*shop.runs()}, shop.logs)
     starts = Counter(name for name, _ in shop.runs())
-    assert [name for name, count in starts.items() if count > 1] == []
+    assert [name for name, count in starts.items() if count > 1] == ["solo-running"]
     assert len(starts) == sum(prefetched.values()) + 2 * len(workers)
     assert "Traceback" not in shop.logs()
+
+
+def test_a_solo_worker_acks_a_finished_task_before_it_starts_the_next(
+    shop: Application, app: Celery, broker: Broker
+) -> None:
+    configure(shop)
+    for name in ("first", "second"):
+        app.send_task("tasks.job", [name, f"end-{name}"], queue="solo")
+    shop.workers(one_at_a_time(["solo"]))
+    wait_until(shop.runs, shop.logs)
+    wait_for_queues(broker, shop, {"solo": 2})
+    (shop.directory / "end-first").touch()
+    wait_until(lambda: ("second", "solo") in shop.runs(), shop.logs)
+    wait_for_queues(broker, shop, {"solo": 1})
 
 
 @pytest.mark.parametrize("cancels", [False, True], ids=["by-default", "cancelling"])
@@ -112,8 +132,8 @@ def test_a_lone_worker_starts_a_running_task_again_only_if_it_has_cancelled_it(
     wait_for_queues(broker, shop, tasks)
 
     broker.run(broker.stop())
-    # Celery can't end a thread. The other pools must not need the broker to cancel a task.
-    cancelled = [pool for pool in POOLS if cancels and pool != "threads"]
+    # Two pools can't end a task. The others must not need the broker to cancel one.
+    cancelled = [pool for pool in POOLS if cancels and pool not in ("threads", "solo")]
     for pool in cancelled:
         shop.wait_for(pool, "a running task is cancelled")
     broker.run(broker.start())

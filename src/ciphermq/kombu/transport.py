@@ -459,4 +459,8 @@ class Transport(virtual.Transport):
         for _ in range(_DELIVERIES_PER_ROUND):
             if not self._deliver_next():
                 return
+            # The `solo` pool runs a task during its delivery, and leaves the ack to the loop's next
+            # round. If more tasks ran first, a crash would make the finished ones run again.
+            if getattr(loop, "_ready", None):
+                break
         self.link.wakeup.set()
