@@ -85,3 +85,35 @@ def test_an_outage_that_follows_flapping_is_logged_once_it_lasts(outage, time, c
         outage.error("it fails", reason="refused")
         time.now += 1
     assert len(caplog.records) == 1
+
+
+def test_a_flapping_failure_does_not_hide_a_second_one(outage, time, caplog):
+    for second in range(1000):
+        outage.error("it fails", reason="deadlock")
+        if second == 999:
+            outage.error("it fails", reason="the disk is full")
+        outage.end()
+        time.now += 1
+    assert "the disk is full" in caplog.text
+
+
+def test_an_exception_from_another_line_is_a_new_reason(outage, caplog):
+    def first_bug():
+        raise KeyError("first")
+
+    def second_bug():
+        raise KeyError("second")
+
+    for work in (first_bug, first_bug, second_bug, first_bug):
+        with pytest.raises(KeyError) as raised:
+            work()
+        outage.error("it fails", exc_info=raised.value)
+    assert [record.exc_info[1].args[0] for record in caplog.records] == ["first", "second"]
+
+
+def test_failures_days_apart_are_not_reported_as_one_long_outage(time, caplog):
+    failures = OutageLog(get_logger("client"), None)
+    for _ in range(2):
+        failures.error("it fails", reason="refused")
+        time.now += DAY
+    assert lines(caplog) == [("ERROR", "it fails reason=refused")] * 2

@@ -6,6 +6,7 @@ gets an outage's beginning, each new reason, a rare reminder, and the end.
 
 from __future__ import annotations
 
+import traceback
 from collections import deque
 from collections.abc import Callable
 from typing import Any, Final, Protocol
@@ -25,6 +26,11 @@ random order, and each may fail for a different reason.
 REFILL: Final = 300.0
 """Seconds between two logged failures once the `BURST` is used up. This limit applies if a reason's
 text differs each time, or if every other attempt succeeds.
+"""
+
+RESERVE: Final = 4
+"""How much of the `BURST` is kept for reasons that have not been logged before. Otherwise one
+failure that comes and goes would use up every line, and hide a second failure.
 """
 
 _REASON_FIELDS: Final = ("reason", "error", "why")
@@ -56,6 +62,9 @@ class OutageLog:
         self._fields = fields
         self._began: float | None = None
         self._reasons: deque[tuple[str, ...]] = deque(maxlen=BURST)
+        """The reasons that were logged in this outage."""
+        self._known: deque[tuple[str, ...]] = deque(maxlen=BURST)
+        """The reasons that were logged in this outage or an earlier one."""
         self._last_line = 0.0
         self._allowance = float(BURST)
 
@@ -68,7 +77,7 @@ class OutageLog:
         """Note a failure, and log it as a warning if it is news or a reminder is due.
 
         A failure is news if this outage has not yet had its event with the same `reason`, `error`
-        or `why`, and the same class of `exc_info`.
+        or `why`, and an `exc_info` of the same class from the same line.
         """
         self._failed(self._log.warning, event, fields)
 
@@ -96,18 +105,25 @@ class OutageLog:
         if reason in self._reasons:
             if silence < REMINDER:
                 return
-            fields["outage_seconds"] = round(now - began)
+            # A caller without an event for the end may never call `end`, and its failures may then
+            # be days apart. So we don't state a duration for it.
+            if self._ended is not None:
+                fields["outage_seconds"] = round(now - began)
         allowance = min(BURST, self._allowance + silence / REFILL)
-        if allowance < 1:
+        if allowance < 1 + (RESERVE if reason in self._known else 0):
             return
         self._allowance = allowance - 1
         self._last_line = now
-        if reason not in self._reasons:
-            self._reasons.append(reason)
+        for reasons in (self._reasons, self._known):
+            if reason not in reasons:
+                reasons.append(reason)
         write(event, **self._fields, **fields)
 
 
 def _reason(event: str, fields: dict[str, Any]) -> tuple[str, ...]:
     """Return what distinguishes a failure from the others of its outage."""
     texts = (str(fields.get(name)) for name in _REASON_FIELDS)
-    return (event, type(fields.get("exc_info")).__name__, *texts)
+    error = fields.get("exc_info")
+    frames = traceback.walk_tb(getattr(error, "__traceback__", None))
+    places = [f"{frame.f_code.co_filename}:{line}" for frame, line in frames]
+    return (event, type(error).__name__, *places[-1:], *texts)
