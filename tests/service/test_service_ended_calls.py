@@ -9,15 +9,18 @@ from __future__ import annotations
 import asyncio
 import os
 import sqlite3
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager
 
 import pytest
+import wrapt
 from django.db import connections
-from sqlalchemy import NullPool, create_engine, text
-from sqlalchemy.exc import PendingRollbackError
+from sqlalchemy import NullPool, create_engine, event, text
+from sqlalchemy.exc import OperationalError, PendingRollbackError
 from sqlalchemy.orm import sessionmaker
 
 from ciphermq import Requeue, Service
+from ciphermq.service.orm import call_locks
 from support.queues.services import count_of
 from support.sql.databases import django_connection
 from support.waiting import until
@@ -206,7 +209,10 @@ def test_cursors_and_blobs_end_on_the_services_own_connections(stack, service, f
 
 @pytest.mark.parametrize("ending", ["return", "raise"])
 @pytest.mark.parametrize("stack", [Sessions], indirect=True)
-def test_a_session_that_a_handler_leaves_open_is_rolled_back(ending, stack, service, file, broker):
+def test_a_session_that_a_handler_leaves_open_is_rolled_back(
+    ending, stack, service, file, broker, monkeypatch
+):
+    monkeypatch.setattr(call_locks, "_COMMIT_WAIT", 0.05)
     kept = []
 
     @service.handler(senders="billing", transaction=False)
@@ -224,18 +230,92 @@ def test_a_session_that_a_handler_leaves_open_is_rolled_back(ending, stack, serv
 
 
 @pytest.mark.parametrize("stack", [Sessions], indirect=True)
-def test_a_result_that_outlives_its_call_is_never_cut_short_silently(stack, service, broker):
+def test_a_session_that_a_handler_passes_on_can_commit_and_a_dropped_one_causes_no_wait(
+    stack, service, file, broker, monkeypatch, caplog
+):
+    monkeypatch.setattr(call_locks, "_COMMIT_WAIT", 3600)
+    threads = ThreadPoolExecutor(1)
+
+    def commit_after_the_call(db):
+        with db:
+            until(lambda: "left a transaction open" in caplog.text)
+            db.commit()
+
+    @service.handler(senders="billing", transaction=False)
+    def job(number: int):
+        stack.execute(db := stack.connect(), f"INSERT INTO copies VALUES ({number})")
+        if number == 1:
+            threads.submit(commit_after_the_call, db)
+
+    broker.run(service, database=stack.database)
+    with threads:
+        handle(service, broker, 1)
+    handle(service, broker, 2)
+    assert run(file, "SELECT number FROM copies") == [1]
+
+
+@pytest.mark.parametrize("ending", ["commit", "rollback"])
+def test_a_kept_connection_that_has_only_read_since_its_write_stays_usable(ending, file):
+    engine = create_engine(f"sqlite:///{file}")
+    event.listen(engine, "begin", lambda connection: connection.exec_driver_sql("BEGIN"))
+    Service("billing", database=engine)
+    with engine.connect() as kept:
+        with call_locks.releasing_locks():
+            kept.execute(text("INSERT INTO copies VALUES (1)"))
+            getattr(kept, ending)()
+            kept.execute(text(QUERY)).all()
+        assert kept.scalar(text(QUERY)) == 0
+    engine.dispose()
+
+
+@pytest.mark.parametrize("stack", [Sessions], indirect=True)
+def test_a_result_stays_whole_after_a_return_and_raises_after_a_failure(stack, service, broker):
     results = {}
 
     @service.handler(senders="billing")
-    def job(rows: int, db):
-        results[rows] = stack.execute(db, f"{QUERY} LIMIT {rows}")
+    def job(ending: str, db, message):
+        results[ending] = stack.execute(db, QUERY)
+        end_call(ending, message)
 
     broker.run(service, database=stack.database)
-    handle(service, broker, 10, ROWS)
-    assert results[10].scalars().all() == list(range(10))
-    with pytest.raises(Exception, match="call ended"):
-        results[ROWS].all()
+    handle(service, broker, "return", "raise")
+    assert results["return"].scalars().all() == list(range(ROWS))
+    with pytest.raises(Exception, match="handler that ran it has failed"):
+        results["raise"].all()
+
+
+@pytest.mark.parametrize("journal", ["delete"], indirect=True)
+def test_a_commit_that_fails_behind_a_reader_leaves_no_lock_in_the_pool(file):
+    with closing(Sessions(file, connect_args={"timeout": 0})) as stack:
+        Service("billing", database=stack.database)
+        with (
+            closing(sqlite3.connect(file)) as reader,
+            closing(reader.execute(QUERY)),
+            call_locks.releasing_locks(),
+            stack.connect() as db,
+        ):
+            stack.execute(db, "INSERT INTO copies VALUES (1)")
+            with pytest.raises(OperationalError, match="locked"):
+                db.commit()
+        assert_unlocked(file)
+        assert run(file, "SELECT number FROM copies") == [0]
+
+
+class MonitoredConnection(wrapt.ObjectProxy):
+    """The proxy that a monitoring agent, such as OpenTelemetry, returns from `sqlite3.connect`."""
+
+    def cursor(self):
+        return wrapt.ObjectProxy(self.__wrapped__.cursor())
+
+
+@pytest.mark.parametrize("stack", [Own], indirect=True)
+def test_a_query_ends_on_a_monitored_connection_too(stack, service, file, monkeypatch):
+    connect = sqlite3.connect
+    monkeypatch.setattr(sqlite3, "connect", lambda *a, **k: MonitoredConnection(connect(*a, **k)))
+    with service.transaction() as db:
+        kept = db.cursor().execute(QUERY)
+        assert kept.fetchone() == (0,)
+    assert_unlocked(file)
 
 
 @pytest.mark.parametrize("stack", [Sessions], indirect=True)

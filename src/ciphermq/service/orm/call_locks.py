@@ -8,19 +8,22 @@ and so would the service's own record of the call.
 
 from __future__ import annotations
 
+import gc
 import threading
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from typing import Any, Final, Protocol
 from weakref import WeakKeyDictionary, WeakSet
 
+from ciphermq._common import clock
 from ciphermq._common.telemetry import get_logger
 
-_ROWS_KEPT: Final = 1000
-"""How many unread rows of a query stay readable after the call has returned. The number is limited
-because a handler may have left a loop over millions of rows early.
+_COMMIT_WAIT: Final = 3.0
+"""How many seconds another thread has to commit a session that a handler has passed to it. Other
+writers wait meanwhile, and by default `sqlite3` lets them wait for five seconds.
 """
+_POLL_INTERVAL: Final = 0.01
 
 _log = get_logger("client")
 
@@ -28,8 +31,11 @@ _log = get_logger("client")
 class Query(Protocol):
     """A cursor that may have unread rows."""
 
-    def read_ahead(self, most: int | None) -> None:
-        """End the query in SQLite. The next `most` rows stay readable, or all rows if None."""
+    def read_ahead(self) -> None:
+        """End the query in SQLite, and keep its remaining rows in memory."""
+
+    def abandon(self) -> None:
+        """End the query in SQLite, and drop its remaining rows."""
 
 
 class _CallLocks:
@@ -37,23 +43,48 @@ class _CallLocks:
 
     def __init__(self) -> None:
         self.thread = threading.get_ident()
-        self.queries: WeakKeyDictionary[Query, int] = WeakKeyDictionary()
-        """The call's queries, each with the id of the thread that has run it."""
+        self.queries: WeakKeyDictionary[Query, None] = WeakKeyDictionary()
+        """The call's queries. Unlike a `WeakSet`, this can be listed while another thread adds."""
         self.writers: WeakSet[Any] = WeakSet()
-        """The SQLAlchemy connections on which the call's own thread has written."""
+        """The SQLAlchemy connections on which the call's own thread has uncommitted writes."""
 
     def release(self, *, has_failed: bool) -> None:
-        # Another thread may add a query meanwhile, and `keyrefs` makes its list in one step.
+        self._end_queries(has_failed=has_failed)
+        if not self._has_write_lock():
+            return
+        _log.warning(
+            "a handler has left a transaction open, which holds SQLite's write lock: it is rolled "
+            "back, unless another thread is about to commit it",
+            remedy="open each session in a `with` block, and commit before the handler returns",
+        )
+        if not has_failed:
+            self._wait_for_commit()
+        for connection in filter(_is_writing, self.writers):
+            connection.connection.driver_connection.rollback()
+            # The application may still have the session. If it went on, it would commit only the
+            # second half of its transaction. An invalidated connection raises an error instead.
+            connection.invalidate()
+
+    def _end_queries(self, *, has_failed: bool) -> None:
         for reference in self.queries.keyrefs():
             if (query := reference()) is None:
                 continue
             if has_failed:
-                query.read_ahead(0)
+                query.abandon()
             else:
-                # Work that the handler has started in another thread may still need all its rows.
-                query.read_ahead(_ROWS_KEPT if self.queries[query] == self.thread else None)
-        for connection in self.writers:
-            _roll_back(connection)
+                query.read_ahead()  # the handler may have kept the result, or passed it on
+
+    def _has_write_lock(self) -> bool:
+        return any(map(_is_writing, self.writers))
+
+    def _wait_for_commit(self) -> None:
+        """Give another thread time to commit, because the message is about to count as done."""
+        # Nobody can commit a session that the handler has just dropped. Only a reference cycle
+        # keeps that session alive, and SQLAlchemy rolls it back when it is freed.
+        gc.collect()
+        end = clock.source.monotonic() + _COMMIT_WAIT
+        while self._has_write_lock() and clock.source.monotonic() < end:
+            clock.source.sleep(_POLL_INTERVAL)
 
 
 _current: ContextVar[_CallLocks | None] = ContextVar("ciphermq_call_locks", default=None)
@@ -76,7 +107,7 @@ def releasing_locks() -> Iterator[None]:
 def note_query(query: Query) -> None:
     """Note a query that has just been run. This does nothing outside a handler's call."""
     if (locks := _current.get()) is not None:
-        locks.queries[query] = threading.get_ident()
+        locks.queries[query] = None
 
 
 def note_writer(connection: Any) -> None:
@@ -87,17 +118,26 @@ def note_writer(connection: Any) -> None:
         locks.writers.add(connection)
 
 
-def _roll_back(connection: Any) -> None:
-    if connection.closed or connection.invalidated or not connection.in_transaction():
-        return
-    raw = connection.connection.driver_connection
-    if raw.in_transaction:
+def forget_writer(connection: Any) -> None:
+    """Note that a connection's transaction ends. The application may keep the connection, and its
+    next transaction may only read.
+    """
+    if (locks := _current.get()) is not None and locks.thread == threading.get_ident():
+        locks.writers.discard(connection)
+
+
+def note_failed_commit(raw: Any) -> None:
+    """Roll back a transaction of a handler whose commit has failed, on the driver's connection.
+
+    SQLite keeps a transaction open after "database is locked". SQLAlchemy takes it for ended, and
+    would return the connection to the pool with a lock that keeps even readers out.
+    """
+    if _current.get() is not None:
         raw.rollback()
-        # The application may still have the session. If it went on, it would commit only the second
-        # half of its transaction. An invalidated connection raises an error instead.
-        connection.invalidate()
-        _log.warning(
-            "a handler has left a transaction open, which held SQLite's write lock and has been "
-            "rolled back",
-            remedy="open each session in a `with` block, and commit before the handler returns",
-        )
+
+
+def _is_writing(connection: Any) -> bool:
+    with suppress(Exception):  # another thread may be closing the connection
+        if not (connection.closed or connection.invalidated) and connection.in_transaction():
+            return bool(connection.connection.driver_connection.in_transaction)
+    return False

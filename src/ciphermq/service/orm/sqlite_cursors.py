@@ -30,9 +30,7 @@ from ciphermq.service.orm.call_locks import note_query, note_writer
 
 _SELECT: Final = re.compile(r"[\s(]*select\b", re.IGNORECASE)
 _INFO_KEY: Final = "ciphermq_cursors"
-_CALL_HAS_ENDED: Final = (
-    "the query was closed when its handler's call ended: fetch its rows inside the handler"
-)
+_CALL_HAS_FAILED: Final = "the query was closed, because the handler that ran it has failed"
 
 _opened: ContextVar[tuple[int, WeakSet[ReadAheadCursor]]] = ContextVar("ciphermq_cursors")
 """A thread's id, and the cursors that this thread has opened in the current context. A web server's
@@ -56,28 +54,29 @@ class ReadAheadCursor:
         self._rows: Iterator[Any] | None = None
         """The rows that were read ahead, or None while SQLite still has them."""
 
-    def read_ahead(self, most: int | None = None) -> None:
+    def read_ahead(self) -> None:
         """Read all remaining rows into memory, which ends the query in SQLite. If reading a row
         fails, the error is kept, and is raised when the application fetches that row.
-
-        With `most`, a query that may have more rows than that is closed after those rows.
         """
         with self._lock:
             if self._rows is not None:
                 return
             rows: deque[Any] = deque()
-            failure: Exception | None = None
             try:
-                rows.extend(islice(self._cursor, most))
+                rows.extend(self._cursor)
             except Exception as error:  # noqa: BLE001 - a converter may raise anything
-                failure = error
-            if failure is None and len(rows) == most:
-                failure = sqlite3.ProgrammingError(_CALL_HAS_ENDED)
-            if failure is not None:
-                self._abandon()
-            self._rows = _hand_out(rows, failure)
+                self._end(rows, error)
+            else:
+                self._rows = _hand_out(rows, None)
 
-    def _abandon(self) -> None:
+    def abandon(self) -> None:
+        """End the query in SQLite without reading further. A later fetch raises an error."""
+        with self._lock:
+            if self._rows is None:
+                self._end(deque(), sqlite3.ProgrammingError(_CALL_HAS_FAILED))
+
+    def _end(self, rows: deque[Any], error: Exception) -> None:
+        self._rows = _hand_out(rows, error)
         try:
             self._cursor.close()
         except sqlite3.ProgrammingError:

@@ -18,11 +18,12 @@ from typing import Any, Final
 from weakref import WeakSet, ref
 
 from ciphermq._common.telemetry import get_logger
+from ciphermq.client import sqlite_locks
 from ciphermq.client.database import failures
 from ciphermq.client.sqlite import write_would_begin
 from ciphermq.errors import UsageError
 from ciphermq.service.orm import flask_apps
-from ciphermq.service.orm.call_locks import note_writer
+from ciphermq.service.orm.call_locks import forget_writer, note_failed_commit, note_writer
 from ciphermq.service.orm.sources import AlchemySource, source_of
 from ciphermq.service.orm.sqlite_cursors import cursors_of
 from ciphermq.service.sqlite.rollback_journal import EarlyWriteLock, note_wal_remedy
@@ -112,7 +113,8 @@ def prepare_engine(engine: Any) -> None:
             event.listen(engine, "before_cursor_execute", _before_statement)
             event.listen(engine, "after_cursor_execute", _after_statement)
             event.listen(engine, "commit", _before_commit)
-            event.listen(engine, "handle_error", _note_remedy)
+            event.listen(engine, "rollback", forget_writer)
+            event.listen(engine, "handle_error", _after_error)
             _engines.add(engine)
 
 
@@ -126,18 +128,23 @@ def _before_savepoint(connection: Any, _name: object) -> None:
 
 
 def _before_commit(connection: Any) -> None:
+    forget_writer(connection)
     if not connection.invalidated and (write_lock := connection.info.pop(_WRITE_LOCK_KEY, None)):
         write_lock.before_commit(connection.connection.driver_connection)
 
 
-def _note_remedy(context: Any) -> None:
+def _after_error(context: Any) -> None:
     error, connection = context.sqlalchemy_exception, context.connection
     if (
         error is not None
         and connection is not None
         and not (connection.closed or connection.invalidated)
     ):
-        note_wal_remedy(error, connection.connection.driver_connection)
+        raw = connection.connection.driver_connection
+        note_wal_remedy(error, raw)
+        is_commit = context.statement is None and context.execution_context is None
+        if is_commit and sqlite_locks.is_busy(context.original_exception):
+            note_failed_commit(raw)
 
 
 def _before_statement(connection: Any, cursor: Any, statement: str, *_: object) -> None:

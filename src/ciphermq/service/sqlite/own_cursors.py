@@ -13,6 +13,8 @@ from contextlib import suppress
 from typing import Any, Final
 from weakref import WeakSet
 
+from ciphermq.client.database import failures
+
 _OPENING_METHODS: Final = ("blobopen", "cursor", "execute")
 
 
@@ -24,7 +26,9 @@ class OwnCursors:
     """
 
     def __init__(self, db: sqlite3.Connection) -> None:
-        self._db = db
+        # The methods of a monitoring agent's proxy can't be replaced. But they call those of the
+        # real connection.
+        self._db = db = failures.unwrapped(db)
         self._opened: WeakSet[sqlite3.Cursor | sqlite3.Blob] = WeakSet()
         """Also has the cursors of earlier blocks, because the application may use those again."""
         self._methods = {name: self._noting(getattr(db, name)) for name in _OPENING_METHODS}
