@@ -443,7 +443,7 @@ def test_an_operators_command_gives_way_to_an_open_cancellation(shop, capsys):
         assert shop.web.cancel(db, job)
         for command in ("cancel", "retry"):
             assert run(["outbox", command, shop.where, job])
-            assert "lock timeout" in capsys.readouterr().err
+            assert "another transaction holds a lock" in capsys.readouterr().err
         shop.wait_for(shop.send(), "done")
     assert run(["outbox", "cancel", shop.where, job]) == 0
 

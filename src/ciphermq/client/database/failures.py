@@ -262,6 +262,8 @@ def explained(error: BaseException, tables: TableSet, place: str) -> CipherMQErr
             ": the table's sequence is behind its rows, as after a move by logical replication. "
             "Advance it with `setval`, or start a relay as the table's owner"
         )
+    elif state == "55P03":
+        message += ": another transaction holds a lock, so try again once it has ended"
     elif state == "25006":
         message += ": the transaction is read-only, or the server is a standby"
     elif place == APPLICATION and is_lost(error):
