@@ -193,6 +193,31 @@ def test_another_outbox_holds_its_keys_beyond_the_limit(
     assert not web.thief_has_first_key()
 
 
+def test_no_key_is_deleted_while_an_outboxs_hold_cannot_be_written(
+    web: WebServer, caplog: Logs
+) -> None:
+    """Another machine has added the waiting row, so only the database knows which key it needs."""
+    waiting = web.directory / "waiting.db"
+    with Outbox(waiting, identity=web.deployment.identity("bob")) as outbox:
+        outbox.add("old", to="alice")
+    web.go_to(120)
+    (obstacle := web.path / outbox_holds.OUTBOXES).touch()
+    with Outbox(waiting, identity=web.path) as outbox:
+        outbox.add("new", to="alice")
+    assert web.thief_has_first_key()
+    assert ["can't be written" in each for each in warnings(caplog)] == [True]
+
+    obstacle.unlink()
+    web.send()  # another Outbox of the same process, which needs no old key
+    assert web.thief_has_first_key()
+
+    for file in web.directory.glob("waiting.db*"):
+        file.unlink()
+    with Outbox(waiting, identity=web.path) as outbox:
+        outbox.add("new", to="alice")
+    assert not web.thief_has_first_key()
+
+
 @pytest.mark.usefixtures("confirmed_clock")
 async def test_a_row_that_still_waits_keeps_its_key_and_is_sent(
     web: WebServer, broker: Broker, make_outbox: MakeOutbox

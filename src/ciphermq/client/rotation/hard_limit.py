@@ -9,7 +9,8 @@ the broker says, and takes four precautions:
    receivers an hour to open the waiting messages.
 2. The time is the earlier of this machine's clock and the newest issue date that the CA has signed.
    So a clock that is ahead deletes nothing.
-3. A key stays while an Outbox needs it (`outbox_holds`), even beyond the hard limit.
+3. A key stays while an Outbox needs it (`outbox_holds`), even beyond the hard limit. If this
+   process has failed to write an Outbox's hold, all keys stay.
 4. The check is not recorded in `checked_ms`, because a worker would then skip its own check.
 """
 
@@ -58,6 +59,21 @@ class HardLimit:
         self._failures = OutageLog(_log, None, directory=str(directory))
         self._warned: dict[str, int] = {}
         """For each warning, the day on which it was last logged."""
+        self._unwritten_holds: dict[str, str] = {}
+        """For each Outbox whose hold this process has failed to write, a reason for the log."""
+
+    def note_hold(self, place: str, failure: Exception | None) -> None:
+        """Note the outcome of writing the hold of the Outbox at `place`.
+
+        After a failure, the hold's file is missing or outdated, and rows may need any key. So no
+        key is deleted until a later write succeeds.
+        """
+        if failure is None:
+            self._unwritten_holds.pop(place, None)
+        else:
+            self._unwritten_holds[place] = (
+                f"rows may wait in the outbox in {place}, whose hold can't be written: {failure}"
+            )
 
     def leave_to(self, client: _Closable) -> None:
         """Delete nothing while `client` is open.
@@ -90,7 +106,8 @@ class HardLimit:
         limit_days = max(schedule.limit_days, keys.schedule.limit_days)
         now_ms, signed_ms = clock.now_ms(), _signed_ms(identity)
         limit_day = first_retained(min(now_ms, signed_ms), limit_days)
-        held_day, reason = min(outbox_holds(keys), default=(limit_day, ""))
+        unwritten = [(0, reason) for reason in self._unwritten_holds.copy().values()]
+        held_day, reason = min([*outbox_holds(keys), *unwritten], default=(limit_day, ""))
         day = min(limit_day, held_day)
         keys.retire_key_file(day)
         if keys.oldest_day < day:
