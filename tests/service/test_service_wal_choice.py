@@ -83,6 +83,22 @@ def test_a_worker_warns_once_and_the_advised_code_sets_wal(
     assert len(advised_code(caplog)) == 1
 
 
+@pytest.mark.skipif(not hasattr(sqlite3.Connection, "autocommit"), reason="needs Python 3.12")
+@pytest.mark.parametrize("autocommit", [False, True])
+def test_the_advised_code_sets_wal_with_the_drivers_autocommit(autocommit, file, broker, caplog):
+    start_worker(broker, alchemy_site(file))
+    (code,) = advised_code(caplog)
+    run(file, f"VACUUM INTO '{(restored := file.with_name('restored.db'))}'")
+    options = {"poolclass": NullPool, "connect_args": {"autocommit": autocommit}}
+    engine = create_engine(f"sqlite:///{restored}", **options)
+    exec(code, {"engine": engine})
+    for table in ("at_the_switch", "after_the_switch"):
+        with engine.begin() as db:
+            db.execute(text(f"CREATE TABLE {table} (number)"))
+        assert run(restored, f"SELECT * FROM {table}") == []
+    assert run(restored, "PRAGMA journal_mode") == ["wal"]
+
+
 def test_an_older_django_is_advised_to_use_a_signal(file, broker, caplog, monkeypatch):
     monkeypatch.setattr(django, "VERSION", (4, 2, 0, "final", 0))
     start_worker(broker, database := django_site(file))

@@ -19,7 +19,12 @@ from ciphermq.service.orm.sources import DjangoSource, OrmSource
 # Each piece of code is one line with single quotes, so that it can be pasted from either format of
 # the log.
 _PRAGMA: Final = "'PRAGMA journal_mode = WAL'"
-_LISTENER: Final = f"'connect', lambda connection, _: connection.execute({_PRAGMA})"
+# With the driver's `autocommit=False`, even a new connection has a transaction open, in which
+# SQLite refuses the switch. That driver's next commit would fail without a new transaction.
+_LISTENER: Final = (
+    "'connect', lambda raw, _: raw.executescript("
+    f"'COMMIT; PRAGMA journal_mode = WAL; BEGIN' if raw.in_transaction else {_PRAGMA})"
+)
 
 _log = get_logger("client")
 
