@@ -336,12 +336,12 @@ def test_a_relay_whose_lease_was_taken_commits_nothing(
         assert frozen.acquire()
         database.execute("UPDATE ciphermq_outbox_relay SET until_ms = 0")
         assert other.acquire()
-        with pytest.raises(StoreError):
+        with pytest.raises(StoreError, match=r"^another relay has taken over"):
             frozen.write(query("INSERT INTO ciphermq_outbox_sender VALUES ('frozen')"))
         assert (frozen.deposed, frozen.active) == (True, False)
         other.write(query("SELECT 1"))
         database.execute("UPDATE ciphermq_outbox_relay SET fence = fence - 1")  # a lost commit
-        with pytest.raises(StoreError):
+        with pytest.raises(StoreError, match=r"^the database .* lost this relay's last commits"):
             other.write(query("INSERT INTO ciphermq_outbox_sender VALUES ('other')"))
         assert other.acquire()
     assert database.rows("SELECT * FROM ciphermq_outbox_sender") == [("alice",)]  # its owner
@@ -441,7 +441,7 @@ async def test_a_relay_commits_nothing_that_it_has_read_on_another_server(
             link.switch(standby.port)
             with suppress(StoreError):  # the former connection ends
                 await asyncio.to_thread(tables.read, query("SELECT 1"))
-            with pytest.raises(StoreError):
+            with pytest.raises(StoreError, match=r"^the database .* has restarted, failed over"):
                 await asyncio.to_thread(tables.write, query("SELECT 1"))
             assert tables.deposed
             assert await asyncio.to_thread(tables.acquire)
