@@ -330,6 +330,26 @@ def test_cancelled_jobs_are_no_failures_for_operators_and_expire(shop, capsys):
     assert [shop.web.state(job).status for job in (moved, stopped)] == ["unknown", "failed"]
 
 
+def test_retry_and_forget_failed_tell_cancelled_jobs_from_other_messages(shop, capsys):
+    def command(*words):
+        run(["outbox", words[0], str(shop.where), *words[1:]])
+        return "".join(capsys.readouterr())
+
+    shop.start_worker()
+    shop.wait_for(shop.send(), "done")  # in SQLite, the first relay records the service's name
+    moved, stopped = shop.send(delay=HOUR, key=7, on_reject="hold"), shop.send(delay=HOUR)
+    message = shop.send(to="admin")
+    assert shop.cancel(moved)
+    command("cancel", stopped, message)
+    said = command("retry", moved, stopped)
+    assert f"{moved} was cancelled" in said
+    assert f"{stopped} was cancelled" in said
+    assert "outbox failed" not in said
+    assert "outbox failed" in command("retry", message)
+    assert command("forget-failed", "--until", "1h ago") == "0 failed messages forgotten\n"
+    assert command("forget-failed") == "1 failed message and 2 cancelled jobs forgotten\n"
+
+
 def test_the_status_says_that_a_key_waits_for_a_delayed_job(shop, capsys):
     shop.start_worker()
     first, _ = shop.send(key=7, delay=HOUR), shop.send(key=7)
@@ -480,12 +500,35 @@ def test_a_receipt_does_not_wait_for_the_hold_of_a_job_that_is_being_cancelled(s
     assert not shop.sql("SELECT 1 FROM ciphermq_outbox_failed")
 
 
+def test_a_cancellation_that_loses_a_race_leaves_no_lock(shop, slow_clock, monkeypatch):
+    def misses_the_call(row, due_ms):
+        """Answer the look before the lock as if the job's call had not begun yet."""
+        monkeypatch.setattr(job_cancellation, "_waits", waits)
+        return True
+
+    shop.start_worker()
+    job, waits = shop.send("block", delay=0.2), job_cancellation._waits
+    until(lambda: shop.calls[job])
+    later, before = shop.send(delay=2 * HOUR), shop.tables()
+    monkeypatch.setattr(job_cancellation, "_waits", misses_the_call)
+    with shop.web.transaction() as db:
+        assert shop.web.cancel(db, job) is False
+        if not isinstance(db, sqlite3.Connection):
+            with psycopg.connect(shop.where) as other:
+                other.execute("SELECT 1 FROM ciphermq_service_attempts FOR UPDATE NOWAIT")
+    assert shop.tables() == before
+    assert shop.cancel(later)
+    shop.may_end.set()
+    shop.wait_for(job, "done")
+
+
 @in_postgres
 def test_a_snapshot_from_before_a_jobs_first_call_cannot_cancel_it(shop, slow_clock):
     shop.start_worker()
     shop.admin.pause_queue("billing")
     begun, waiting = shop.send("block", delay=0.2), shop.send(delay=2 * HOUR)
     until(lambda: shop.copies() == 2)
+    shop.wait_for(waiting, "sent")  # the relay's write would conflict with the snapshot too
     with psycopg.connect(shop.where) as db:
         db.isolation_level = psycopg.IsolationLevel.REPEATABLE_READ
         assert shop.web.cancel(db, waiting)
@@ -549,6 +592,20 @@ def test_wrong_arguments_are_refused(file, any_broker):
     ):
         service.cancel(db, job)
     assert service.state(job).status == "waiting"
+
+
+@pytest.mark.parametrize("stack", ["django sqlite"], indirect=True)
+async def test_the_advice_outside_djangos_atomic_names_the_method(stack, place, any_broker):
+    def check():
+        with pytest.raises(UsageError, match="send inside `with transaction"):
+            service.send(db, "job", to="billing")
+        with pytest.raises(UsageError, match="cancel inside `with transaction"):
+            service.cancel(db, UNKNOWN)
+
+    async with AsyncExitStack() as exits:
+        db = await stack.database(place, exits)
+        service = Service("billing", database=db, identity=any_broker.identity("billing"))
+        await asyncio.to_thread(check)
 
 
 @pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")

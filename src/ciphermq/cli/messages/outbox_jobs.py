@@ -22,6 +22,7 @@ WHY_NOT_RETRIED: Final = {
     "restart that worker",
     Obstacle.DELAYED: "was sent with a delay, which can't be shortened. Cancel it, and send "
     "another",
+    Obstacle.CANCELLED: "was cancelled, and can't be retried. Send a new job",
     Obstacle.OTHER_RECEIVER: "was sent to another service or a group. If it is paused there, this "
     "command can't end the pause",
     Obstacle.NOT_IN_OUTBOX: _NOT_OWN.format("run early"),
@@ -58,6 +59,12 @@ def count_paused(outbox: OutboxBase, to: str | None) -> int:
         return 0
     found = store.read(jobs.read_jobs(store.now_ms())) or ()
     return sum(job.due_ms is not None and job.sender == service for job in found)
+
+
+def count_cancelled(outbox: OutboxBase, until_ms: int) -> int:
+    """Count the service's own jobs among the failed messages that were cancelled by `until_ms`."""
+    store = store_of(outbox)
+    return store.read(store.read(jobs.OwnJobs.find()).count_cancelled(until_ms))
 
 
 def print_jobs(summary: JobSummary | None) -> None:

@@ -54,12 +54,7 @@ def cancel(service: str, message_id: str) -> Operation[bool]:
     # application's transaction ends.
     if not (is_own_job and _waits((yield from attempt_rows.read(key)), due_ms)):
         return False
-    row = yield from attempt_rows.lock(key, clock.now_ms())
-    # The relay may have ended the job since we read its row, for example because it has expired.
-    delete = "DELETE FROM ciphermq_outbox_waiting WHERE seq = $1::bigint RETURNING seq"
-    if not (_waits(row, due_ms) and (yield Sql(delete, seq))):
-        if row.state is AttemptState.NEW:
-            yield from attempt_rows.delete(key)
+    if not (yield from _take_from_outbox(key, seq, due_ms)):
         return False
     yield from attempt_rows.cancel(key, clock.now_ms())
     yield from key_holds.delete((base, route))
@@ -82,6 +77,22 @@ def forget_before(before_ms: int) -> Operation[None]:
         " WHERE code = 'cancelled' AND detail = $1::text AND at_ms < $2::bigint",
         *(CANCELLED_BY_SERVICE, before_ms),
     )
+
+
+def _take_from_outbox(key: str, seq: int, due_ms: int) -> Operation[bool]:
+    """Lock a job's row of attempts and delete its waiting row, unless the job no longer waits.
+
+    Since we read those rows, a worker may have begun a call, or the relay may have ended the job.
+    We must then leave no lock behind, and only a rollback releases one. So we use a savepoint.
+    """
+    yield Sql("SAVEPOINT ciphermq_cancel")
+    row = yield from attempt_rows.lock(key, clock.now_ms())
+    delete = "DELETE FROM ciphermq_outbox_waiting WHERE seq = $1::bigint RETURNING seq"
+    is_taken = _waits(row, due_ms) and bool((yield Sql(delete, seq)))
+    if not is_taken:
+        yield Sql("ROLLBACK TO ciphermq_cancel")
+    yield Sql("RELEASE ciphermq_cancel")
+    return is_taken
 
 
 def _waits(row: AttemptRow | None, due_ms: int) -> bool:

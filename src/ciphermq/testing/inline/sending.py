@@ -35,13 +35,13 @@ class _WithoutTables(ApplicationSide):
 _POSTGRES = _WithoutTables()
 
 
-def mark(db: Any) -> SendMark:
+def mark(db: Any, method: str = "send") -> SendMark:
     """Return a `SendMark` that tracks whether the open transaction of a blocking `db` commits.
 
-    Raises `UsageError` if no transaction is open.
+    Raises `UsageError` if no transaction is open. `method` is the caller's name, for that error.
     """
     if is_django(db):
-        return _mark_in_django(db)
+        return _mark_in_django(db, method)
     connection = failures.unwrapped(orm_connection(db))
     if isinstance(connection, sqlite3.Connection):
         return _mark_in_sqlite(connection)
@@ -134,11 +134,11 @@ def _mark_in_sqlite(raw: sqlite3.Connection, transaction: object = None) -> Send
     return SqliteMark(raw, transaction).write()
 
 
-def _mark_in_django(db: Any) -> SendMark:
+def _mark_in_django(db: Any, method: str) -> SendMark:
     db.validate_no_broken_transaction()
     if db.get_autocommit() or django_transactions.would_autocommit(db):
         setting = "" if db.vendor == "sqlite" else ", or set ATOMIC_REQUESTS"
-        raise _autocommit(f"send inside `with transaction.atomic():`{setting}")
+        raise _autocommit(f"{method} inside `with transaction.atomic():`{setting}")
     if db.vendor == "sqlite":
         return _mark_in_sqlite(sqlite_connection(db))
     counted = db.queries_log  # hide our queries from the test's `assertNumQueries`

@@ -178,7 +178,7 @@ class InlineService:
 
     def cancel(self, db: object, message_id: str) -> bool:
         """See `ServiceDatabase.cancel`."""
-        return self._cancel(db, self._find(message_id), sending.mark(db))
+        return self._cancel(db, self._find(message_id), sending.mark(db, "cancel"))
 
     async def cancel_async(self, db: object, message_id: str) -> bool:
         """See `ServiceDatabase.cancel_async`."""
