@@ -155,10 +155,12 @@ def _release(request: Any) -> None:
     request.message.channel.qos.release(request.message.delivery_tag)
 
 
-@signals.task_received.connect
 def _task_received(sender: Any, request: Any, **_: object) -> None:
     # The same process may also run a worker for another kind of broker.
     if isinstance(getattr(request.message, "held", None), HeldMessage):
         if "_ciphermq_lost_tasks" not in vars(sender):
             vars(sender)["_ciphermq_lost_tasks"] = _LostTasks(sender)
         vars(sender)["_ciphermq_lost_tasks"].watch(request)
+
+
+signals.task_received.connect(_task_received)

@@ -49,7 +49,7 @@ class _AsyncWork:
             return
         for send in self.sends:
             if not _has_ended(send):
-                name = send.__qualname__.rpartition(".")[2]
+                name = getattr(send, "__qualname__", "send_async").rpartition(".")[2]
                 raise UsageError(
                     f"`{name}` was not awaited, so the transaction is rolled back: write `await` "
                     f"before it, or call `{name.removesuffix('_async')}` in a plain function"

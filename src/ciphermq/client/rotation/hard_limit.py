@@ -93,7 +93,7 @@ class HardLimit:
             self._failures.end()
 
     def _has_client(self, keys: ScheduledKeys) -> bool:
-        client = self._client and self._client()
+        client = None if self._client is None else self._client()
         if client is not None and not client.closed:
             return True
         return abs(clock.now_ms() - keys.checked_ms) < _CLIENT_SILENCE_MS

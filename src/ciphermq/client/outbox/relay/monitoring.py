@@ -67,6 +67,8 @@ class MonitoredRelay(Protocol):
 
     def _why_not_ready(self) -> str | None: ...
 
+    def _quiet_time(self, receiver: str) -> float: ...
+
 
 class RelayMonitor:
     """Answers health checks and metrics requests for one Outbox and its relay."""
