@@ -16,6 +16,7 @@ from ciphermq._common import limits
 from ciphermq._common.clock import now_ms
 from ciphermq.cli.main import run
 from ciphermq.cli.messages.outbox import _open
+from ciphermq.client.receiving.calls.settler import Settler
 from ciphermq.client.receiving.receipts import ReceiptSender
 from ciphermq.errors import AccessRefused
 from ciphermq.protocol import ids, pause_notice
@@ -163,6 +164,22 @@ def test_a_late_rejection_makes_one_dead_letter_that_can_be_redriven(key, jobs):
     jobs.action = succeed
     assert jobs.admin.redrive("dead.billing") == 1
     jobs.wait_for(job, "done")
+
+
+@extended
+@in_sqlite
+def test_a_rejection_while_the_timeout_is_being_logged_is_late(jobs, monkeypatch):
+    log_timeout = Settler.log_timeout
+
+    def let_the_handler_end_first(self, *arguments):
+        jobs.may_end.set()
+        until(lambda: jobs.sql("SELECT 1 FROM ciphermq_service_attempts WHERE rejected = 1"))
+        log_timeout(self, *arguments)
+
+    monkeypatch.setattr(Settler, "log_timeout", let_the_handler_end_first)
+    jobs.action = lambda message: message.reject("no-account")
+    jobs.wait_for(time_out(jobs), "rejected")
+    assert jobs.calls == [1]
 
 
 @extended
