@@ -23,7 +23,8 @@ from typing import Final
 from ciphermq._common import clock
 from ciphermq.client.database import attempt_rows
 from ciphermq.client.database.attempt_rows import AttemptRow, AttemptState
-from ciphermq.client.database.operations import Operation, Sql
+from ciphermq.client.database.operations import Operation, Sql, for_any, together
+from ciphermq.client.outbox import jobs
 from ciphermq.client.outbox.order import key_holds
 from ciphermq.protocol import ids
 
@@ -66,17 +67,20 @@ def cancel(service: str, message_id: str) -> Operation[bool]:
     return True
 
 
-def forget_before(before_ms: int) -> Operation[None]:
-    """Delete the failed entries of the jobs that the service cancelled before `before_ms`.
+def forget_between(from_ms: int, before_ms: int) -> Operation[None]:
+    """Delete the failed entries of the jobs that the service cancelled in this span of time.
 
     An application may move reminders all day, and no operator needs to look at those entries. No
-    index has their times, so this reads the whole table.
+    index has their times, so we find the jobs through their rows of attempts.
     """
-    yield Sql(
-        "DELETE FROM ciphermq_outbox_failed"
-        " WHERE code = 'cancelled' AND detail = $1::text AND at_ms < $2::bigint",
-        *(CANCELLED_BY_SERVICE, before_ms),
+    if not (yield Sql(jobs.FIND_ATTEMPTS)):
+        return
+    cancelled = yield from attempt_rows.read_cancelled(from_ms, before_ms)
+    delete = (
+        "DELETE FROM ciphermq_outbox_failed WHERE id = ANY ($1::bytea[])"  # noqa: S608
+        f" AND code = 'cancelled' AND detail = '{CANCELLED_BY_SERVICE}'"
     )
+    yield from together(for_any(delete, [ids.parse_message_id(each)[0] for each in cancelled]))
 
 
 def _take_from_outbox(key: str, seq: int, due_ms: int) -> Operation[bool]:
