@@ -105,6 +105,7 @@ NOT_DRILLED = {
     "A stolen CA",
     "A certificate has expired",
     "A passphrase is lost",
+    "A client's private key is lost",
 }
 """The procedures that other tests follow, without the shop's traffic."""
 

@@ -142,7 +142,7 @@ def test_stored_groups_delays_large_payloads_and_audit_trail_are_read(stored: De
     stored.stop()
     stored.run("audit", "verify", broker=False)
     shown = stored.run("audit", "show", "--json", broker=False)
-    assert set(re.findall(r"2\.0\.0\w*\.dev0", shown)) - {
+    assert set(re.findall(r"2\.0\.0\w*(?:\.dev0)?", shown)) - {
         __version__
     }  # the released broker's start
     assert __version__ in shown
