@@ -154,7 +154,7 @@ def destinations(route: Route) -> list[Destination]:
 
 
 class ReceiptEffect(NamedTuple):
-    """What recording a receipt or a pause notice has done."""
+    """The result of recording a receipt or a pause notice."""
 
     news: int
     """The number of messages about which it has said something new."""
