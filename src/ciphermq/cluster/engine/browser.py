@@ -19,6 +19,7 @@ from aiormq.abc import DeliveredMessage
 
 from ciphermq.cluster.engine import messages
 from ciphermq.cluster.engine.connections import FAILURES, ClusterConnection, close_channel
+from ciphermq.cluster.engine.consumers import start_consumer
 from ciphermq.cluster.engine.declarations import Declarations
 from ciphermq.cluster.engine.excerpts import Excerpt, Excerpts
 from ciphermq.cluster.engine.messages import BatchState
@@ -220,7 +221,7 @@ class QueueBrowser:
         removed = 0
         async with self._channel() as channel:
             await channel.basic_qos(prefetch_count=_PURGE_PREFETCH)
-            await channel.basic_consume(name, arrived.put)
+            await start_consumer(channel, name, arrived.put)
             while removed < waiting:
                 try:
                     async with asyncio.timeout(_IDLE_TIMEOUT):

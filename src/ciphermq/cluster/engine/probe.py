@@ -21,6 +21,7 @@ from aiormq import Channel
 from aiormq.abc import DeliveredMessage
 
 from ciphermq.cluster.engine.connections import FAILURES
+from ciphermq.cluster.engine.consumers import start_consumer
 from ciphermq.errors import Unavailable
 
 _TIMEOUT: Final = 20.0
@@ -100,8 +101,7 @@ class QueueProbe:
         self._channel.on_consumer_cancel_callbacks.add(lambda _: self._ended.set())
         self._channel.closing.add_done_callback(lambda _: self._ended.set())
         await self._channel.basic_qos(prefetch_count=_PREFETCH)
-        started = await self._channel.basic_consume(self._name, self._receive)
-        self._consumer = str(started.consumer_tag)
+        self._consumer = await start_consumer(self._channel, self._name, self._receive)
 
     async def _receive(self, message: DeliveredMessage) -> None:
         self.received.append(message)

@@ -26,6 +26,7 @@ from ciphermq._common.limits import MIB, V1_WINDOW
 from ciphermq._common.telemetry import OutageLog, get_logger
 from ciphermq.cluster.engine.acked import AckedBatches
 from ciphermq.cluster.engine.connections import FAILURES, ClusterConnection, close_channel
+from ciphermq.cluster.engine.consumers import start_consumer
 from ciphermq.cluster.engine.messages import BatchState
 from ciphermq.cluster.engine.order import ArrivalOrder
 from ciphermq.cluster.engine.scan import QueueScan
@@ -75,11 +76,6 @@ _UNKNOWN: Final = "", ""
 _TIMED_OUT: Final = re.compile(
     r"PRECONDITION_FAILED - delivery acknowledgement on channel \d+ timed"
 )
-_NO_TIMEOUT: Final = {"x-consumer-timeout": 2**31 - 1}
-"""The consumer argument that raises RabbitMQ's ack timeout to 24 days. When that timeout passes,
-RabbitMQ 4.3 cancels the consumer, which looks to us as if the queue had been deleted. Older
-versions ignore this argument, and close the channel instead.
-"""
 
 _log = get_logger("engine")
 
@@ -476,8 +472,8 @@ class QueueReader:
         # Note that the channel has a consumer before we ask RabbitMQ to start one. If the queue has
         # no leader, the call below may fail and RabbitMQ may still start the consumer later.
         self._has_consumed = True
-        started = await channel.basic_consume(self.name, self._deliver, arguments=dict(_NO_TIMEOUT))
-        self._consumers.append(str(started.consumer_tag))
+        tag = await start_consumer(channel, self.name, self._deliver)
+        self._consumers.append(tag)
         self._prefetch += more
         if self.counts_messages:
             self.adjust()  # the new consumer's batches may have arrived before its confirmation

@@ -25,6 +25,7 @@ from aiormq.abc import DeliveredMessage
 
 from ciphermq._common.limits import MIB
 from ciphermq.cluster.engine.connections import FAILURES, ClusterConnection, close_channel
+from ciphermq.cluster.engine.consumers import start_consumer
 from ciphermq.errors import Unavailable
 
 _FIRST_WINDOW: Final = 32
@@ -94,8 +95,7 @@ class QueueScan:
         window = _Window(await self._connection.channel())
         self._windows.append(window)
         await window.channel.basic_qos(prefetch_count=size)
-        started = await window.channel.basic_consume(self._name, arrived.put)
-        window.consumer = str(started.consumer_tag)
+        window.consumer = await start_consumer(window.channel, self._name, arrived.put)
         found: list[DeliveredMessage] = []
         while len(found) < size and (message := await self._next(arrived)) is not None:
             found.append(message)

@@ -17,6 +17,7 @@ from aiormq.abc import DeliveredMessage
 from pamqp.commands import Basic
 
 from ciphermq.cluster.engine.connections import end_tasks
+from ciphermq.cluster.engine.consumers import start_consumer
 from ciphermq.cluster.engine.publisher import ConfirmedPublisher
 from ciphermq.errors import QueueFull, Unavailable
 
@@ -51,7 +52,7 @@ class QueueReading:
     async def begin(self) -> None:
         """Start consuming the queue, and start publishing the message that marks its end."""
         await self._channel.basic_qos(prefetch_count=_PREFETCH)
-        await self._channel.basic_consume(self._queue, self._deliver)
+        await start_consumer(self._channel, self._queue, self._deliver)
         self._marker_task = asyncio.get_running_loop().create_task(self._publish_marker())
         self._marker_task.add_done_callback(lambda _: self._more.set())
         self._channel.closing.add_done_callback(lambda _: self._more.set())
