@@ -167,10 +167,11 @@ class ReconnectingConnection:
         if self._closed:
             raise UsageError("this client is closed")
 
-    async def wait_connected(self, limit: float) -> BrokerConnection:
+    async def wait_connected(self, limit: float, since: float | None = None) -> BrokerConnection:
         """Return the current connection; waits for one if needed.
 
-        Raises `WaitTimeout` after `limit` seconds.
+        Raises `WaitTimeout` after `limit` seconds. They count from the loop's time `since` if it is
+        given, so that the error of a caller that has waited before names the user's own timeout.
         """
         self.check_open()
         if (connection := self.current) is not None:
@@ -178,7 +179,7 @@ class ReconnectingConnection:
         waiting: asyncio.Future[BrokerConnection] = self._loop.create_future()
         self._waiting[waiting] = None
         try:
-            async with asyncio.timeout(limit):
+            async with asyncio.timeout_at(limit + (self._loop.time() if since is None else since)):
                 return await waiting
         except TimeoutError:
             if (connection := self.current) is not None:
