@@ -11,7 +11,8 @@ from pathlib import Path
 import pytest
 
 from support.released import environment
-from support.suite import extended
+from support.sql.postgres import shared_postgres
+from support.suite import extended, leftovers
 from support.suite.soak import SOAK
 from support.suite.workers import slow_first
 
@@ -87,3 +88,33 @@ def test_a_released_command_is_not_forked_from_todays_code(release_b6: Path) -> 
     command = [sys.executable, "-m", "ciphermq", "--version"]
     released = subprocess.check_output(command, env=environment(release_b6))
     assert released != subprocess.check_output(command)
+
+
+@pytest.mark.needs("cluster")
+def test_an_id_is_the_same_in_a_whole_run_and_alone() -> None:
+    file = "tests/client/test_receipts.py"
+    root = Path(__file__).parents[2]
+
+    def collected(*words: str) -> set[str]:
+        command = [sys.executable, "-m", "pytest", "--collect-only", "--quiet", *words]
+        lines = subprocess.check_output(command, cwd=root, text=True).splitlines()
+        return {line for line in lines if line.startswith(f"{file}::")}
+
+    others = [path for path in root.glob("tests/**/test_*.py") if path != root / file]
+    of_whole_run = collected("tests", *(f"--ignore={path}" for path in others))
+    assert any("[cluster-" in name for name in of_whole_run)
+    assert collected(file) == of_whole_run
+
+
+def test_a_setting_that_is_left_on_the_shared_database_fails_its_own_test_alone(database) -> None:
+    leftovers.run_due_checks()
+    shared_postgres()
+    database.execute(f"ALTER DATABASE {database.name} SET lock_timeout = '1s'")
+    try:
+        with pytest.raises(pytest.fail.Exception, match="the setting lock_timeout=1s"):
+            leftovers.run_due_checks()
+        shared_postgres()
+        leftovers.run_due_checks()
+    finally:
+        database.execute(f"ALTER DATABASE {database.name} RESET lock_timeout")
+        shared_postgres()

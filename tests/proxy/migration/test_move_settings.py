@@ -151,7 +151,7 @@ async def test_clients_past_the_proxy_are_found_where_none_are_listed(site: Site
         await site.move("--to", "green", "--close-others")
         assert past.is_closed or await asyncio.wait_for(past.closing, 10) is None
     finally:
-        blue.evaluate(f"application:set_env({key}, false)")
+        blue.evaluate(f"application:unset_env({key})")
         await asyncio.gather(past.close(), behind.close(), return_exceptions=True)
 
 

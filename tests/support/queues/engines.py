@@ -27,6 +27,7 @@ import pytest
 from support.queues.broker import TIMEOUT, Broker
 from support.rabbit.rabbitmq import blue, rabbitmq, rabbitmq_shared
 from support.sql.postgres import Postgres, required_binaries
+from support.suite import leftovers
 
 __all__ = [
     "blue",
@@ -59,6 +60,9 @@ END $$"""
 """Deleting a test's few rows costs less than dropping the tables and creating them again."""
 
 
+# Without `tryfirst`, the engine's place in a test's id would depend on when pytest has loaded the
+# conftest, and so on the command line. An id that a whole run prints could then not be run alone.
+@pytest.hookimpl(tryfirst=True)
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
     marks = {mark.name for mark in metafunc.definition.iter_markers()}
     if "both_engines" in marks and "engine" in metafunc.fixturenames:
@@ -102,6 +106,7 @@ def engine(request: pytest.FixtureRequest) -> Iterator[Engine]:
     monkeypatch.setattr("ciphermq.cluster.engine.browser._IDLE_TIMEOUT", TIMEOUT)
     monkeypatch.setattr("ciphermq.cluster.engine.administration._POLLS", 1000)
     postgres = request.getfixturevalue("cluster_database")
+    leftovers.check_after_this_test(postgres.new_leftovers)
     in_background = request.getfixturevalue("cluster_cleanup")
     made: list[Broker] = []
 

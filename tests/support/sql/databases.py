@@ -92,7 +92,8 @@ _EMPTY = """
 @contextmanager
 def empty_database() -> Iterator[Database]:
     """An empty database on the shared server. Emptying one is cheaper than making one."""
-    taken = _spare.pop() if _spare else Database.create(shared_postgres())
+    server = shared_postgres()
+    taken = _spare.pop() if _spare else Database.create(server)
     yield taken
     taken.execute(_EMPTY)
     _spare.append(taken)

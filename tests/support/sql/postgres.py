@@ -24,6 +24,7 @@ import pytest
 from bench import postgres as bench
 from bench.postgres import PASSWORD, USER, binaries
 from ciphermq.testing.processes import free_port
+from support.suite import leftovers
 
 __all__ = [
     "PASSWORD",
@@ -40,6 +41,17 @@ __all__ = [
 _EMPTY_SCHEMA = """
     DROP SCHEMA public CASCADE; CREATE SCHEMA public; GRANT USAGE ON SCHEMA public TO PUBLIC
 """
+
+_LEFTOVERS = """
+    SELECT 'the setting ' || name FROM pg_file_settings WHERE sourcefile LIKE '%.auto.conf'
+    UNION ALL SELECT 'the setting ' || unnest(setconfig) FROM pg_db_role_setting
+        WHERE setrole IN (0, to_regrole(current_user))
+    UNION ALL SELECT 'the replication slot ' || slot_name FROM pg_replication_slots
+    UNION ALL SELECT 'the prepared transaction ' || gid FROM pg_prepared_xacts
+    UNION ALL SELECT 'the closed database ' || datname FROM pg_database
+        WHERE NOT datistemplate AND (NOT datallowconn OR datconnlimit <> -1)
+"""
+"""What would reach a later test although its database has been emptied."""
 
 
 class _Template(bench.Postgres):
@@ -62,6 +74,7 @@ class Postgres(bench.Postgres):
     """A private server, which runs until its block ends."""
 
     _has_scratch_database = False
+    _reported: frozenset[str] = frozenset()
 
     def _create_data(self, authentication: str = "md5") -> None:
         source = _template(self._binaries).data
@@ -84,10 +97,23 @@ class Postgres(bench.Postgres):
         await self.execute(_EMPTY_SCHEMA, "scratch")
         return "scratch"
 
+    def new_leftovers(self) -> list[str]:
+        """Name the changes to the whole server that the last call has not found."""
+        with asyncio.Runner(loop_factory=asyncio.new_event_loop) as runner:
+            rows = runner.run(self.rows(_LEFTOVERS, "postgres"))
+        before, self._reported = self._reported, frozenset(name for (name,) in rows)
+        return sorted(self._reported - before)
 
-@cache
+
 def shared_postgres() -> Postgres:
     """Return the running server that the tests of this process share, each in its own database."""
+    server = _start_shared()
+    leftovers.check_after_this_test(server.new_leftovers)
+    return server
+
+
+@cache
+def _start_shared() -> Postgres:
     stack = contextlib.ExitStack()
     atexit.register(stack.close)
     return stack.enter_context(Postgres(required_binaries()))
