@@ -24,8 +24,8 @@ class Excuse(NamedTuple):
     promise: Checker
     page: str
     """Relative to the repository."""
-    words: str
-    """Quoted from that page, as a test checks."""
+    heading: str
+    """The section of that page which says so. A test checks that the page has this heading."""
 
 
 def with_any_broker(checker: Checker) -> Checker:
@@ -50,7 +50,7 @@ def breach_of(checker: Checker) -> Callable[[Breach], Breach]:
     return declare
 
 
-def excuse(promise: Checker, page: str, words: str) -> Excuse:
+def excuse(promise: Checker, page: str, heading: str) -> Excuse:
     """Declare, at a module's top level, what `Sent.excuse` and `Ledger.excuse` take."""
-    EXCUSES.append(Excuse(promise, page, words))
+    EXCUSES.append(Excuse(promise, page, heading))
     return EXCUSES[-1]

@@ -22,6 +22,7 @@ from simulation.promises import (
     Checker,
     Excuse,
 )
+from support.user.pages import section
 
 ROOT = Path(__file__).parents[2]
 features.modules()  # they declare their checkers
@@ -39,9 +40,9 @@ def test_a_breach_is_reported(checker: Checker, breach: Breach) -> None:
     assert [each.promise for each in violations(ledger, hostile=False)] == [checker.__name__]
 
 
-@pytest.mark.parametrize("excuse", EXCUSES, ids=lambda each: each.words[:40])
-def test_an_excuse_quotes_the_docs(excuse: Excuse) -> None:
-    assert excuse.words in " ".join((ROOT / excuse.page).read_text(encoding="utf-8").split())
+@pytest.mark.parametrize("excuse", EXCUSES, ids=lambda each: each.heading[:40])
+def test_an_excuse_cites_a_section_of_the_manual(excuse: Excuse) -> None:
+    assert section(ROOT / excuse.page, excuse.heading).strip()
 
 
 @pytest.mark.parametrize(

@@ -21,9 +21,9 @@ from simulation.world import World
 LOST = excuse(
     a_confirmed_message_is_not_lost,
     "docs/runbooks/broker-data.md",
-    "The messages that the broker had are lost",
+    "Without a backup",
 )
-OVERTAKEN = excuse(order_holds_for_one_sender_queue_and_consumer, LOST.page, LOST.words)
+OVERTAKEN = excuse(order_holds_for_one_sender_queue_and_consumer, LOST.page, LOST.heading)
 
 
 @dataclass

@@ -16,7 +16,7 @@ from simulation.receivers import InboxReceiver
 NO_INBOX: Final = excuse(
     each_effect_happens_once_with_an_inbox,
     "docs/start/guarantees.md",
-    "The receiver has no Inbox. | Delivery is at least once",
+    "Exceptions",
 )
 
 

@@ -18,7 +18,7 @@ from simulation.receivers import InboxReceiver
 SEVERAL_CONSUMERS: Final = excuse(
     order_holds_for_one_sender_queue_and_consumer,
     "docs/services/order.md",
-    "Order holds for one sender, one route, one queue and one consumer",
+    "Without a key",
 )
 
 

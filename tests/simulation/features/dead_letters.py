@@ -37,7 +37,7 @@ from simulation.receivers import InboxReceiver
 _IN_THE_INBOX: Final = excuse(
     a_confirmed_message_is_not_lost,
     "docs/client/outbox-inbox.md",
-    "is listed in `inbox.rejected()`, not among the dead letters",
+    "In SQLite",
 )
 _EXCHANGE: Final = "failures"
 _COLLECTOR: Final = "failed"

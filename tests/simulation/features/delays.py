@@ -14,7 +14,7 @@ from simulation.promises import breach_of, excuse, with_an_honest_broker
 _OVERTAKEN: Final = excuse(
     order_holds_for_one_sender_queue_and_consumer,
     "docs/client/patterns.md",
-    "Other messages don't wait for [a delayed message]",
+    "Delays",
 )
 _ROUNDING: Final = 0.005
 """Times are whole milliseconds."""

@@ -44,7 +44,7 @@ _REST: Final = "orders.rest"
 _UNBOUND: Final = excuse(
     a_confirmed_message_is_not_lost,
     "docs/reference/api-client.md",
-    "The binding applies to messages that are published from now on",
+    "ciphermq.Client.bind",
 )
 
 

@@ -25,7 +25,7 @@ from simulation.senders import OutboxSender
 _EXPIRED: Final = excuse(
     a_confirmed_message_is_not_lost,
     "docs/runbooks/queues.md",
-    "the time to live of the queue or the sender passed",
+    "Reasons",
 )
 _LATE_MS: Final = 1000
 """A batch that is assigned to a consumer in time may still have to be read from the disk."""

@@ -51,7 +51,7 @@ _FOR_EVER: Final = 1 << 62
 _SENT_AGAIN: Final = excuse(
     each_effect_happens_once_with_an_inbox,
     "docs/client/patterns.md",
-    "the next `send_file` begins again",
+    "Large payloads",
 )
 
 

@@ -25,7 +25,7 @@ from simulation.world import World
 _PRUNED: Final = excuse(
     a_confirmed_message_is_not_lost,
     "docs/security/threat-model.md",
-    "You lose the messages that have waited longer",
+    "The past of a stolen receiver",
 )
 
 

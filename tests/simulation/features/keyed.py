@@ -28,7 +28,7 @@ _MAX_TRIES: Final = 2
 DEAD_LETTER: Final = excuse(
     a_confirmed_message_is_not_lost,
     "docs/services/order.md",
-    "until it succeeds or becomes a dead letter",
+    "A key at the handler",
 )
 
 
@@ -179,7 +179,7 @@ def messages_of_one_key_have_their_effects_in_order(ledger: Ledger) -> Iterator[
 FORMER_WORKER: Final = excuse(
     messages_of_one_key_have_their_effects_in_order,
     "docs/services/order.md",
-    "still commit a message that the standby has made a dead letter",
+    "What reorders a queue",
 )
 
 

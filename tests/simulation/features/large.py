@@ -26,7 +26,7 @@ from simulation.senders import DirectSender
 _OVERTAKEN: Final = excuse(
     order_holds_for_one_sender_queue_and_consumer,
     "docs/services/order.md",
-    "what is sent meanwhile comes first",
+    "What reorders a queue",
 )
 
 

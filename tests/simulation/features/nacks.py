@@ -15,7 +15,7 @@ from simulation.receivers import HandlerFailed, InboxReceiver
 NACKED: Final = excuse(
     order_holds_for_one_sender_queue_and_consumer,
     "docs/services/order.md",
-    "as long as nothing is nacked",
+    "Without a key",
 )
 
 

@@ -20,7 +20,7 @@ from simulation.receivers import InboxReceiver
 _NOT_COMMITTED: Final = excuse(
     each_effect_happens_once_with_an_inbox,
     "docs/start/guarantees.md",
-    "can happen twice if the machine dies between the effect and the commit",
+    "Exceptions",
 )
 
 

@@ -21,7 +21,7 @@ _QUEUE: Final = RECEIVERS[0]
 _SET_ASIDE: Final = excuse(
     order_holds_for_one_sender_queue_and_consumer,
     "docs/runbooks/queues.md",
-    "The poison message is dead-lettered",
+    "Delivery attempts",
 )
 _CRASHING_FAULTS: Final = frozenset({"kill-client", "cancel-client", "cut", "half-open", "stall"})
 

@@ -26,7 +26,7 @@ _QUEUE: Final = "jobs"
 _REMOVED: Final = excuse(
     a_confirmed_message_is_not_lost,
     "docs/reference/api-client.md",
-    "Delete the waiting messages of a queue",
+    "ciphermq.Client.purge",
 )
 
 

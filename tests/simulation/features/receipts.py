@@ -19,7 +19,7 @@ from simulation.world import World
 _CANCELLED: Final = excuse(
     a_confirmed_message_is_not_lost,
     "docs/runbooks/outbox.md",
-    "Only the application discards a message",
+    "Failed messages",
 )
 
 

@@ -41,7 +41,7 @@ _FILES: Final = (SERVER_CERTIFICATE, REVOCATION_LIST)
 _AFTER_THE_BACKUP: Final = excuse(
     a_confirmed_message_is_not_lost,
     "docs/operations/backups.md",
-    "The copy has all that the broker had confirmed when the command began",
+    "Back up the broker",
 )
 
 

@@ -36,17 +36,17 @@ if TYPE_CHECKING:
 _REFUSED: Final = excuse(
     a_confirmed_message_is_not_lost,
     "docs/security/identities.md",
-    "refuse whatever the revoked key has signed, also what waits in queues",
+    "What a revocation does",
 )
 _INBOX_STAYS: Final = excuse(
     a_confirmed_message_is_not_lost,
     "docs/security/identities.md",
-    "The revoked client's inbox stays until an administrator deletes it",
+    "What a revocation does",
 )
 _NEVER_SENT: Final = excuse(
     a_confirmed_message_is_not_lost,
     "docs/security/identities.md",
-    "The broker refuses the client's new connections",
+    "What a revocation does",
 )
 
 
