@@ -247,7 +247,7 @@ def test_a_deployment_whose_own_broker_runs_keeps_its_port(tmp_path: Path) -> No
         ({"listen": "0.0.0.0"}, {}, "server.address"),
         ({"listen": "::"}, {}, "server.address"),
         ({"hosts": ["queue.invalid"], "listen": "127.0.0.1"}, {}, "queue.invalid"),
-        ({}, {"CIPHERMQ_SERVER__ADDRESS": "0.0.0.0:0"}, "server.address"),
+        ({}, {"CIPHERMQ_SERVER__ADDRESS": "queue.invalid:0"}, "server.address"),
         ({}, {"CIPHERMQ_SERVER__ZMQ_ADDRESS": "0.0.0.0:0"}, "server.zmq_address"),
         ({}, {"CIPHERMQ_HTTP__ADDRESS": "0.0.0.0:0"}, "http.address"),
     ],

@@ -24,7 +24,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding
 
-from ciphermq._common import disk, limits
+from ciphermq._common import disk, limits, volumes
 from ciphermq.crypto.pki import keyfile, names, profiles
 from ciphermq.errors import AuthorityError, UsageError
 
@@ -45,7 +45,7 @@ def make(directory: Path, clients: Sequence[str], *, hosts: Sequence[str], now_m
         # On a case-insensitive file system, two such clients would share one directory.
         raise UsageError("a client is named twice (upper and lower case are not told apart here)")
     try:
-        with disk.new_directory(directory) as made:
+        with volumes.filling(directory, last=["ca.crt"]) as made:
             _fill(made, clients, hosts, now_ms)
     except FileExistsError as error:
         raise AuthorityError(

@@ -25,7 +25,7 @@ def backup(
             help="The server's directory (or its config.toml).", exists=True, show_default=False
         ),
     ],
-    target: Annotated[Path, typer.Argument(help="A new directory.", show_default=False)],
+    target: Annotated[Path, typer.Argument(help="A new or empty directory.", show_default=False)],
     as_json: JsonOption = False,
 ) -> None:
     """Copy a broker's journal, catalog, configuration and keys, while it runs, and check the copy.

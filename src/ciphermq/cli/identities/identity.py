@@ -50,6 +50,7 @@ def add(
     as_json: JsonOption = False,
 ) -> None:
     """Make an identity on the CA's machine, with the certificate and keys that a client needs."""
+    from ciphermq._common import volumes
     from ciphermq.client.identity import enrol
     from ciphermq.crypto.pki import production
     from ciphermq.deployment import Deployment, prepare_identity
@@ -61,7 +62,7 @@ def add(
     parse_url(url)
     paths = {name: deployment.identity(name) for name in names}
     for name, path in paths.items():
-        if path.exists():
+        if not volumes.may_fill(path):
             raise UsageError(
                 f"the identity {name!r} already exists in {path}; nothing is overwritten"
             )

@@ -17,7 +17,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding
 
-from ciphermq._common import disk, limits
+from ciphermq._common import disk, limits, volumes
 from ciphermq.client.identity import enrol
 from ciphermq.client.identity import files as layout
 from ciphermq.client.identity.bundle import Bundle
@@ -93,7 +93,7 @@ def make_identity(
     if (path / layout.SETTINGS).exists():
         _replace_key(path, answered, private, passphrase, now_ms, dedicated=dedicated)
         return
-    with disk.new_directory(path) as directory:
+    with volumes.filling(path, last=[layout.SETTINGS]) as directory:
         secret = None
         if passphrase is not None:
             secret = keyfile.new_password()
