@@ -28,10 +28,7 @@ from ciphermq.proxy.migration import limits, methods
 from ciphermq.proxy.migration.amqp_client import AmqpClient, nothing
 from ciphermq.proxy.migration.broker import MoveEnd
 from ciphermq.proxy.migration.message import MovedMessage
-from ciphermq.proxy.migration.moved_queue import (
-    ASIDE,
-    temporary_name,
-)
+from ciphermq.proxy.migration.moved_queue import temporary_name
 
 LEFT: Final = "ciphermq.left."
 KEPT: Final = "ciphermq.kept."
@@ -101,10 +98,3 @@ async def count_temporary(broker: MoveEnd, prefix: str, vhost: str) -> dict[str,
     listed = await broker.api.queues(name)
     counts = await broker.counts(name, [each["name"] for each in listed])
     return {queue: count for queue, count in counts.items() if count}
-
-
-async def remove_aside(broker: MoveEnd, vhost: str) -> None:
-    """Delete the move's temporary virtual hosts, unless they still have messages."""
-    for prefix in (ASIDE, LEFT, KEPT):
-        if not await count_temporary(broker, prefix, vhost):
-            await broker.api.ask("DELETE", "vhosts", temporary_name(prefix, vhost))

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
-
 from ciphermq.errors import MoveError
 from ciphermq.proxy.migration.bindings import bind, canonical_arguments, find_types, odd
 from ciphermq.proxy.migration.broker import MoveEnd
@@ -15,17 +13,19 @@ from ciphermq.proxy.migration.definitions import (
     is_stream,
     with_type,
 )
-from ciphermq.proxy.migration.moved_queue import is_ours
 from ciphermq.proxy.migration.plan import missing_users
 
 _USER_PARTS = ("password_hash", "hashing_algorithm", "tags")
 
 
 async def copy_vhost(
-    vhost: str, source: MoveEnd, target: MoveEnd, changes: Changes, *, prune: bool
+    vhost: str, source: MoveEnd, target: MoveEnd, changes: Changes, *, prune: bool, granted: bool
 ) -> bool:
     """Copy the vhost with its users, permissions and definitions to the target. Return whether any
     quorum queue was created.
+
+    `granted` says that the move has granted its user permissions at the source. These permissions
+    are temporary, so they are not copied, and neither is that user.
 
     Raises MoveError when a definition conflicts with the target's, or the target refuses it.
     """
@@ -43,7 +43,7 @@ async def copy_vhost(
     difference = compare(fit(wanted, changes), there)
     if difference.conflicts:
         raise MoveError("; ".join(difference.conflicts))
-    await _copy_users(vhost, source, target)
+    await _copy_users(vhost, source, target, skip=source.side.user if granted else None)
     if prune:
         await _delete(vhost, target, difference.extra)
     missing = difference.missing
@@ -89,8 +89,10 @@ async def restore(vhost: str, wanted: Definitions, broker: MoveEnd) -> None:
         await broker.api.ask("POST", "definitions", vhost, body=found.exported())
 
 
-async def _copy_users(vhost: str, source: MoveEnd, target: MoveEnd) -> None:
+async def _copy_users(vhost: str, source: MoveEnd, target: MoveEnd, *, skip: str | None) -> None:
     for user in await missing_users(vhost, source, target):
+        if user == skip:
+            continue
         known = await source.api.ask("GET", "users", user)
         body = {name: known[name] for name in _USER_PARTS}
         if isinstance(body["tags"], list):
@@ -98,7 +100,7 @@ async def _copy_users(vhost: str, source: MoveEnd, target: MoveEnd) -> None:
         await target.api.ask("PUT", "users", user, body=body)
     there = await target.api.permissions(vhost)
     for user, rights in (await source.api.permissions(vhost)).items():
-        if there.get(user) != rights and user != target.side.user:
+        if there.get(user) != rights and user not in {target.side.user, skip}:
             await target.api.permit(vhost, user, rights)
     topics = await target.api.topic_permissions(vhost)
     for each in await source.api.topic_permissions(vhost):
@@ -146,12 +148,3 @@ async def _check_unused(vhost: str, target: MoveEnd, queue: str, *, counted: boo
             f"queue {queue!r} at {target} has {messages:,} messages and {consumers} consumers: it "
             "is not deleted"
         )
-
-
-async def remove_exchanges(vhost: str, broker: MoveEnd) -> None:
-    """Delete the exchanges that the move has made."""
-    listed = await broker.api.ask("GET", "exchanges", vhost, columns="name") or []
-    for each in listed:
-        if is_ours(each["name"]):
-            with contextlib.suppress(MoveError):  # a leftover exchange is harmless
-                await broker.api.ask("DELETE", "exchanges", vhost, each["name"])

@@ -24,6 +24,7 @@ from ciphermq.errors import CipherMQError, MoveRefused, MoveStopped, TransportEr
 from ciphermq.proxy.migration import arguments, progress
 from ciphermq.proxy.migration.arguments import ManagementLogin
 from ciphermq.proxy.migration.broker import MoveEnd, trust
+from ciphermq.proxy.migration.clean_up import describe_permissions
 from ciphermq.proxy.migration.compatibility import Changes
 from ciphermq.proxy.migration.control import ProxyControl
 from ciphermq.proxy.migration.mover import Mover
@@ -146,7 +147,7 @@ class _Command:
         logins = self._logins(known)
         if known is None:
             await self._begin_next(None, logins)
-        elif await self._has_refused_messages(known):
+        elif await self._has_work_left(known):
             await self._resume(known, logins, back=False)
         elif known.in_progress:
             undo = self._undoes(known)
@@ -211,10 +212,11 @@ class _Command:
         known.held = False
         self._records.write(known)
 
-    async def _has_refused_messages(self, known: MoveRecord) -> bool:
-        """Return whether `known` is finished, apart from messages that a broker refused to take."""
+    async def _has_work_left(self, known: MoveRecord) -> bool:
+        """Return whether `known` is finished, apart from refused messages or its clean-up."""
         home = known.home
-        if not (known.left and known.finished and self._args.to == home.name):
+        is_incomplete = known.left or known.needs_clean_up
+        if not (is_incomplete and known.finished and self._args.to == home.name):
             return False
         return await self._proxy.target(known.vhost) == Target(home.kind, home.name)
 
@@ -251,11 +253,13 @@ class _Command:
         then = Target("farm", args.to)
         if now == then:
             raise MoveRefused(f"Vhost {args.vhost!r} is mapped to farm {args.to} already")
+        source = await self._side(now, logins[0], args.source_amqp)
+        target = await self._side(then, logins[1], args.target_amqp)
         return MoveRecord(
             vhost=args.vhost,
-            source=await self._side(now, logins[0], args.source_amqp),
-            target=await self._side(then, logins[1], args.target_amqp),
-            granted=known.granted if known is not None else set(),
+            source=source,
+            target=target,
+            granted=set() if known is None else _inherit_grants(known, (source, target)),
             changes=self._changes(now, then, known),
             held=known.held if known is not None else False,
         )
@@ -325,7 +329,8 @@ class _Command:
             return
         if record.step == "prepared":  # the last run was killed before it moved a message
             await self._release(record)
-            self._say_where(record, 0, 0.0)
+            leftovers = [describe_permissions(each, record.vhost) for each in record.granted_at]
+            self._say_where(record, 0, 0.0, leftovers=leftovers)
             return
         print(f"{where}: {'back' if back else 'goes on'}", file=sys.stderr)
         async with contextlib.AsyncExitStack() as stack:
@@ -374,7 +379,10 @@ class _Command:
             work(), self._progress, partial(self._proxy.report, mover.record.vhost)
         )
         seconds = round(time.monotonic() - began, 1)
-        self._say_where(mover.record, moved, seconds, mover.left)
+        self._say_where(mover.record, moved, seconds, mover.left, mover.leftovers)
+        if mover.leftovers:
+            home = shell_words("--to", mover.record.home.name)
+            print(f"Remove that by hand, or repeat the move with {home}", file=sys.stderr)
         if mover.left:
             self.code = LEFT
             _print_refused(mover)
@@ -385,16 +393,38 @@ class _Command:
         moved: int,
         seconds: float,
         left: Mapping[str, Mapping[str, int]] | None = None,
+        leftovers: Sequence[str] = (),
     ) -> None:
-        """Print which backend or farm the vhost is at now."""
+        """Print which backend or farm the vhost is at now, and what the move has left behind."""
         back = record.step in {"undone", "prepared"}
         side = record.source if back else record.target
         if self._args.json:
             result = {"vhost": record.vhost, "at": str(side), "messages": moved, "seconds": seconds}
-            print(json.dumps(result | ({"left": left} if left else {}), ensure_ascii=False))
+            problems = {"left": left, "leftovers": leftovers}
+            found = {key: value for key, value in problems.items() if value}
+            print(json.dumps(result | found, ensure_ascii=False))
         else:
             how = ", as before" if back else " now"
             print(f"Vhost {record.vhost!r} is at {side}{how} ({seconds} s)")
+        for each in leftovers:
+            print(f"Left behind: {each}", file=sys.stderr)
+
+
+def _inherit_grants(known: MoveRecord, sides: Sequence[Side]) -> set[str]:
+    """Return the URLs at which a move between `sides` must revoke what the move `known` granted.
+
+    The new move can do so only where it logs in as the same user. Any other permissions are named
+    a last time, because the new move's record replaces the old one.
+    """
+    logins = {(each.management, each.user) for each in sides}
+    inherited = set()
+    for side in known.granted_at:
+        if (side.management, side.user) in logins:
+            inherited.add(side.management)
+        else:
+            permissions = describe_permissions(side, known.vhost)
+            print(f"An earlier move has not revoked {permissions}", file=sys.stderr)
+    return inherited
 
 
 def _print_refused(mover: Mover) -> None:

@@ -27,11 +27,12 @@ from ciphermq._common.hints import shell_words
 from ciphermq.errors import CipherMQError, MoveError, MoveRefused, MoveStopped
 from ciphermq.proxy.ctl import quote
 from ciphermq.proxy.migration import limits
-from ciphermq.proxy.migration.aside import KEPT, LEFT, count_temporary, remove_aside
+from ciphermq.proxy.migration.aside import KEPT, LEFT, count_temporary
 from ciphermq.proxy.migration.broker import MoveEnd
+from ciphermq.proxy.migration.clean_up import MoveCleanUp
 from ciphermq.proxy.migration.compatibility import fit
 from ciphermq.proxy.migration.control import ProxyControl
-from ciphermq.proxy.migration.copying import copy_vhost, remove_exchanges, restore, restore_queues
+from ciphermq.proxy.migration.copying import copy_vhost, restore, restore_queues
 from ciphermq.proxy.migration.definitions import (
     Definitions,
     expires_after,
@@ -100,6 +101,7 @@ class Mover:
         """Whether an interrupted move could not save the messages of queues that will expire."""
         self._config_file_was_current: bool | None = None
         self._target_gone = False
+        self._cleaner = MoveCleanUp(record, self._grant_access)
         self.left: dict[str, dict[str, int]] = {}
         """The numbers of messages that were refused and not moved, by broker and by queue.
 
@@ -109,6 +111,11 @@ class Mover:
     @property
     def vhost(self) -> str:
         return self.record.vhost
+
+    @property
+    def leftovers(self) -> list[str]:
+        """What the move has made for its own use and could not remove, each with the reason."""
+        return self._cleaner.leftovers
 
     async def proceed(self) -> int:
         """Do all remaining steps; return how many messages were moved.
@@ -139,9 +146,11 @@ class Mover:
             await _run_to_completion(self._unpause())
             await self._keep_alives[self._source].wait_for_others(self._source, self.vhost)
             await self._wait_for_consumers(self._source)
+            await _run_to_completion(self._revoke_access())
+            left = "".join(f". Left behind: {each}" for each in self.leftovers)
             raise MoveRefused(
                 f"Vhost {self.vhost!r} was not moved, and its clients continue at "
-                f"{self.record.source}: {why}"
+                f"{self.record.source}: {why}{left}"
             ) from error
         except BaseException:
             # An unexpected exception is a bug in the move. If no message has moved yet, don't leave
@@ -289,19 +298,20 @@ class Mover:
         return moved
 
     async def bring(self) -> int:
-        """Try again to move the messages that were refused during a finished move. Clients keep
-        running meanwhile.
+        """Try again to move the messages that a finished move has left, and repeat its clean-up.
+
+        Clients keep running meanwhile.
         """
-        at_source = self.record.home == self.record.source
-        home = self._source if at_source else self._target
-        await self._grant_access(home)
-        self._progress.step(f"Move the refused messages to {home}")
         moved = 0
-        for broker in (self._source, self._target):
-            moved += await take_left(self.vhost, broker, home, self._progress, live=True)
-        await self._count_refused()
-        await self._tidy()
-        self._records.write(self.record)
+        if self.record.left:
+            at_source = self.record.home == self.record.source
+            home = self._source if at_source else self._target
+            await self._grant_access(home)
+            self._progress.step(f"Move the refused messages to {home}")
+            for broker in (self._source, self._target):
+                moved += await take_left(self.vhost, broker, home, self._progress, live=True)
+            await self._count_refused()
+        await _run_to_completion(self._clean_up())
         return moved
 
     async def _move_contents(self) -> int:
@@ -463,20 +473,25 @@ class Mover:
             await set_aside(self.vhost, self._source, rest, self._progress, guard)
 
     async def _copy(self) -> None:
-        known = self._target.side.user in await self._source.api.permissions(self.vhost)
         there = await self._target.api.ask("GET", "vhosts", self.vhost) is not None
         await self._grant_access(self._source, *([self._target] if there else []))
-        prune = self._options.prune and self.record.step == "prepared"
-        young = await copy_vhost(
-            self.vhost, self._source, self._target, self.record.changes, prune=prune
-        )
+        granted = self._source.api.url in self.record.granted
         if not there:
-            # RabbitMQ has given our user permissions for the vhost, because that user has just
-            # created it. If the user had no permissions for the vhost at the source, record that
-            # the new ones must be revoked after the move.
-            if not known:
+            # RabbitMQ gives our user permissions for a vhost that this user creates. Unless the
+            # user has permissions of its own at the source, the new ones must be revoked after the
+            # move. Record that first, because the copy may fail once it has created the vhost.
+            own = set(await self._source.api.permissions(self.vhost))
+            if granted:
+                own.discard(self._source.side.user)
+            if self._target.side.user not in own:
                 self.record.granted.add(self._target.api.url)
                 self._records.write(self.record)
+        prune = self._options.prune and self.record.step == "prepared"
+        changes = self.record.changes
+        young = await copy_vhost(
+            self.vhost, self._source, self._target, changes, prune=prune, granted=granted
+        )
+        if not there:
             await self._grant_access(self._target)
         await self._keep_expiring()
         if young:
@@ -484,7 +499,9 @@ class Mover:
 
     async def _grant_access(self, *brokers: MoveEnd) -> None:
         for broker in brokers:
-            if broker.api.url not in self.record.granted and await broker.grant_access(self.vhost):
+            # Ask the broker even if the record lists the permissions, because an operator may have
+            # revoked by hand what an earlier run has left behind.
+            if await broker.grant_access(self.vhost):
                 self.record.granted.add(broker.api.url)
                 self._records.write(self.record)
 
@@ -523,13 +540,24 @@ class Mover:
                 "CONFIG SAVE, or a restart sends clients to where they were"
             )
         self.record.expiring = {}
+        self.record.needs_clean_up = True
         self._note(step)
 
     async def _clean_up(self) -> None:
-        await (
-            self._stop_keep_alives()
-        )  # do this first, because `_tidy` may revoke our user's permissions
-        await self._tidy()
+        await self._stop_keep_alives()  # they need the permissions that are about to be revoked
+        await self._cleaner.remove_all(self._source)
+        if self._target_gone:
+            self._cleaner.abandon(self._target)
+        else:
+            await self._cleaner.remove_all(self._target)
+        self.record.needs_clean_up = bool(self.leftovers)
+        self._records.write(self.record)
+
+    async def _revoke_access(self) -> None:
+        """Clean up after a move that has failed before its first message."""
+        await self._stop_keep_alives()
+        for broker in (self._source, self._target):
+            await self._cleaner.revoke(broker)
         self._records.write(self.record)
 
     async def _count_refused(self) -> None:
@@ -537,18 +565,6 @@ class Mover:
         found = {str(broker): await count_temporary(broker, LEFT, self.vhost) for broker in brokers}
         self.left = {broker: counts for broker, counts in found.items() if counts}
         self.record.left = bool(self.left)
-
-    async def _tidy(self) -> None:
-        for broker in (self._source, self._target):
-            # The move or its undo is complete, so a failure to remove temporary objects is
-            # harmless.
-            with contextlib.suppress(CipherMQError):
-                await remove_exchanges(self.vhost, broker)
-                await remove_aside(broker, self.vhost)
-                if broker.api.url in self.record.granted:
-                    user = broker.side.user
-                    await broker.api.ask("DELETE", "permissions", self.vhost, user)
-        self.record.granted.clear()
 
     def _note(self, step: Step) -> None:
         self.record.step = step

@@ -68,8 +68,12 @@ class MoveRecord(msgspec.Struct, kw_only=True):
     """The management URLs of the brokers at which the move has granted permissions for the vhost to
     the user that it logs in as.
 
-    These permissions are revoked when the move ends.
+    These permissions are revoked when the move ends. If that fails, they stay listed for the next
+    run.
     """
+    needs_clean_up: bool = False
+    """Whether the move is finished, but its clean-up has failed in part or has not run yet."""
+
     changes: Changes = msgspec.field(default_factory=Changes)
     """The definitions that the move adapts, because the target refuses their original form."""
 
@@ -106,6 +110,11 @@ class MoveRecord(msgspec.Struct, kw_only=True):
         """The backend or farm that serves the vhost once the move is finished or undone."""
         return self.source if self.step == "undone" else self.target
 
+    @property
+    def granted_at(self) -> list[Side]:
+        """The sides at which the move has granted permissions that it has not yet revoked."""
+        return [side for side in (self.source, self.target) if side.management in self.granted]
+
     def inverted(self) -> MoveRecord:
         """Return the record of a move in the opposite direction."""
         changes = self.changes.inverted()
@@ -113,6 +122,7 @@ class MoveRecord(msgspec.Struct, kw_only=True):
             vhost=self.vhost,
             source=self.target,
             target=self.source,
+            granted=set(self.granted),
             changes=changes,
             held=self.held,
             back=True,
