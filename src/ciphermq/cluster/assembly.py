@@ -84,13 +84,17 @@ class ClusterAssembly:
         return partial(SharedCrls, PostgresCrls(catalog.pool))
 
     async def check_config(self, section: EngineSection) -> PolicyCheck:
-        """Check the cluster's settings in `section`, and look for harmful policies in RabbitMQ.
+        """Check the cluster's settings in `section`, RabbitMQ's policies and the queues' replicas.
 
         Raises `ConfigError` if a server couldn't use these settings.
         """
         cluster_options(section)
         from ciphermq.cluster.engine.management import configured_api
-        from ciphermq.cluster.engine.monitor import POLICIES_NOT_CHECKED, POLICIES_UNREADABLE
+        from ciphermq.cluster.engine.monitor import (
+            POLICIES_NOT_CHECKED,
+            POLICIES_UNREADABLE,
+            replica_warning,
+        )
         from ciphermq.cluster.engine.policies import read_hazards
 
         api = configured_api(section)
@@ -105,6 +109,8 @@ class ClusterAssembly:
             failure = f"{POLICIES_UNREADABLE}: {error}"
             return PolicyCheck(False, "RabbitMQ's policies were not checked", [failure])
         verdict = "see the warnings" if warnings else "none is harmful"
+        if replicas := await replica_warning(api):
+            warnings.append(replicas)
         return PolicyCheck(True, f"RabbitMQ's policies were checked: {verdict}", warnings)
 
     async def warn_of_stranded_messages(self, settings: ServerSettings) -> None:

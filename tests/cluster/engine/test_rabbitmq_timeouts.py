@@ -5,7 +5,9 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack
+from typing import Any
 
+import aiormq
 import pytest
 
 from ciphermq.cluster.catalog.topology import PostgresTopology
@@ -269,6 +271,25 @@ async def test_a_kept_batch_does_not_expire(two: TwoEngines) -> None:
     dead = await fetch_soon(engine, "dead.q")
     assert (dead.live, dead.dead.reason) == (0b10, "rejected")
     assert await asyncio.to_thread(two.vhost.stored, "dead.q") == 1
+
+
+async def test_scans_and_purges_lift_the_ack_timeout(
+    two: TwoEngines, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Only RabbitMQ 4.3 acts on the argument, so this test looks at what the engine sends."""
+    basic_consume = aiormq.Channel.basic_consume
+    timeouts: list[int | None] = []
+
+    async def record(channel: aiormq.Channel, queue: str, *args: Any, **options: Any) -> Any:
+        if queue == "q":
+            timeouts.append(options.get("arguments", {}).get("x-consumer-timeout"))
+        return await basic_consume(channel, queue, *args, **options)
+
+    monkeypatch.setattr(aiormq.Channel, "basic_consume", record)
+    await publish(two.first, batch())
+    assert len(await two.first.peek("q", batches=1)) == 1
+    assert await two.first.purge("q") == 1
+    assert set(timeouts) == {2**31 - 1}
 
 
 # --- RabbitMQ 4.3's consumer_disconnected_timeout -------------------------------------------------

@@ -27,8 +27,8 @@ def check(
     The command also reads the files that the configuration names, but doesn't open the journal. It
     warns of settings that can have no effect, of a CA's or a client's keys in storage.directory,
     and of connections to RabbitMQ or PostgreSQL over a network without verified TLS. It connects
-    only to engine.management_urls, to warn of RabbitMQ policies that can lose messages. At the end
-    it lists which security features are on and off.
+    only to engine.management_urls, to warn of RabbitMQ policies that can lose messages, and of
+    queues that lack replicas. At the end it lists which security features are on and off.
     """
     from ciphermq.cli.common import protections
     from ciphermq.cli.systemd.key_search import storage_warnings

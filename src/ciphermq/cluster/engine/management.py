@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import ssl
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Final, TypeVar
 from urllib.parse import quote
 
@@ -18,6 +18,7 @@ from ciphermq.errors import ClusterError, ConfigError
 from ciphermq.server.settings.engine import EngineSection
 
 T = TypeVar("T")
+S = TypeVar("S", bound=msgspec.Struct)
 
 _CONNECT_TIMEOUT: Final = 5.0
 _TIMEOUT: Final = 30.0
@@ -40,7 +41,7 @@ class ManagementApi:
         `tls` is the context for HTTPS.
         """
         self._urls = list(urls)
-        self._vhost = vhost
+        self.vhost = vhost
         self._user = user
         self._auth = httpx.BasicAuth(user, password)
         self._tls = tls
@@ -51,10 +52,28 @@ class ManagementApi:
         The nodes are tried in turn. If none answers, `ClusterError` is raised with each node's
         reason.
         """
+        query = {"columns": ",".join(columns)} if columns else {}
+        return await self._read(resource, kind, query, of_vhost=True)
+
+    async def read_without_statistics(
+        self, resource: str, kind: type[S], *, of_vhost: bool = True
+    ) -> list[S]:
+        """Like `read`, but ask only for the fields of `kind`, which must not be statistics.
+
+        That saves RabbitMQ most of the work of a listing. If `of_vhost` is false, `resource`
+        belongs to the whole cluster.
+        """
+        query = {"columns": ",".join(kind.__struct_fields__), "disable_stats": "true"}
+        return await self._read(resource, kind, query, of_vhost=of_vhost)
+
+    async def _read(
+        self, resource: str, kind: type[T], query: Mapping[str, str], *, of_vhost: bool
+    ) -> list[T]:
+        path = f"{resource}/{quote(self.vhost, safe='')}" if of_vhost else resource
         reasons = []
         for url in list(self._urls):
             try:
-                body = await self._get(url, resource, columns)
+                body = await self._get(f"{url}/api/{path}", query)
                 found = msgspec.json.decode(body, type=list[kind])  # type: ignore[valid-type]
             except ClusterError as error:
                 reasons.append(f"{url}: {error}")
@@ -66,7 +85,7 @@ class ManagementApi:
                 return found
         raise ClusterError("; ".join(reasons))
 
-    async def _get(self, url: str, resource: str, columns: Sequence[str]) -> bytes:
+    async def _get(self, where: str, query: Mapping[str, str]) -> bytes:
         # The password goes to the configured host only: not to a proxy that the environment names,
         # and not to the target of a redirect.
         client = httpx.AsyncClient(
@@ -77,14 +96,12 @@ class ManagementApi:
             timeout=httpx.Timeout(None, connect=_CONNECT_TIMEOUT),
             headers={"Accept-Encoding": "identity"},
         )
-        where = f"{url}/api/{resource}/{quote(self._vhost, safe='')}"
-        query = {"columns": ",".join(columns)} if columns else None
         body = bytearray()
         try:
             async with (
                 asyncio.timeout(_TIMEOUT),
                 client,
-                client.stream("GET", where, params=query) as answer,
+                client.stream("GET", where, params=query or None) as answer,
             ):
                 if answer.status_code != httpx.codes.OK:
                     raise ClusterError(self._explain(answer.status_code))
@@ -114,7 +131,7 @@ class ManagementApi:
                 "virtual host and the tag management (`rabbitmqctl set_user_tags`)"
             )
         if status == httpx.codes.NOT_FOUND:
-            return f"HTTP {status}: no management API, or no virtual host {self._vhost!r}"
+            return f"HTTP {status}: no management API, or no virtual host {self.vhost!r}"
         if httpx.codes.is_redirect(status):
             return f"HTTP {status}: redirects are not followed; configure the final URL"
         return f"HTTP {status}"

@@ -1,6 +1,7 @@
 """Reports the cluster's problems in the log, the metrics and the web page.
 
-These include RabbitMQ policies that could harm messages, and the backlog in RabbitMQ's queues.
+These include RabbitMQ policies that could harm messages, queues that lack replicas, and the backlog
+in RabbitMQ's queues.
 """
 
 from __future__ import annotations
@@ -16,6 +17,7 @@ from ciphermq._common.telemetry import get_logger
 from ciphermq.cluster.engine.backlog import Backlog
 from ciphermq.cluster.engine.management import ManagementApi
 from ciphermq.cluster.engine.policies import PolicyHazard, read_hazards
+from ciphermq.cluster.engine.replicas import read_missing_replicas
 from ciphermq.errors import ClusterError
 
 POLICIES_NOT_CHECKED: Final = (
@@ -23,10 +25,11 @@ POLICIES_NOT_CHECKED: Final = (
     "engine.management_urls"
 )
 POLICIES_UNREADABLE: Final = "RabbitMQ's policies can't be read, so a harmful one goes unnoticed"
+REPLICAS_UNREADABLE: Final = "The queues' replicas can't be counted, so missing ones go unnoticed"
 
 _POLICY_INTERVAL: Final = 30.0
-"""Seconds between two checks for RabbitMQ policies that could lose, misroute or hold up messages. A
-check takes only two small requests, unless it finds such a policy.
+"""Seconds between two checks for missing replicas, and for RabbitMQ policies that could lose,
+misroute or hold up messages. A check reads no statistics, unless it finds such a policy.
 """
 
 _log = get_logger("engine")
@@ -59,6 +62,8 @@ class RabbitMonitor:
         self._failure: str | None = None
         self._logged: dict[tuple[str, str, str, bool], float] = {}
         """When each harmful key of a RabbitMQ policy was last logged."""
+        self._replica_warning: str | None = None
+        self._replicas_logged = 0.0
 
     @property
     def cluster_id(self) -> str:
@@ -73,12 +78,13 @@ class RabbitMonitor:
         return self._backlog.batches(queue)
 
     def warnings(self) -> list[str]:
-        """Return a warning for each harmful RabbitMQ policy and each fault of the engine.
+        """Return warnings of harmful RabbitMQ policies, missing replicas and the engine's faults.
 
         There is also a warning if the policies can't be read.
         """
         failure = [] if self._failure is None else [f"{POLICIES_UNREADABLE}: {self._failure}"]
-        return [*map(str, self._hazards), *failure, *_engine_warnings(self._stats())]
+        replicas = [] if self._replica_warning is None else [self._replica_warning]
+        return [*map(str, self._hazards), *failure, *replicas, *_engine_warnings(self._stats())]
 
     def metrics(self) -> dict[str, Values]:
         """Return the metrics about RabbitMQ's policies.
@@ -96,12 +102,14 @@ class RabbitMonitor:
         }
 
     async def watch(self) -> None:
-        """Regularly check RabbitMQ for harmful policies, until cancelled."""
+        """Regularly check RabbitMQ for harmful policies and missing replicas, until cancelled."""
         if self._api is None:
             _log.info(POLICIES_NOT_CHECKED)
             return
         while True:
             await self._check(self._api)
+            if self._failure is None:  # an API that can't be read needs only one warning
+                await self._check_replicas(self._api)
             await asyncio.sleep(_POLICY_INTERVAL)
 
     async def _check(self, api: ManagementApi) -> None:
@@ -124,6 +132,22 @@ class RabbitMonitor:
             self._log_hazards()
         self._checked = True
 
+    async def _check_replicas(self, api: ManagementApi) -> None:
+        """Count the queues' replicas. Log a warning when it is new or has changed, and daily."""
+        try:
+            warning = await replica_warning(api)
+        except Exception as error:  # noqa: BLE001  (if this task died, all would seem well)
+            _log.debug(REPLICAS_UNREADABLE, exc_info=True)
+            warning = f"{REPLICAS_UNREADABLE}: {type(error).__name__}"
+        before, self._replica_warning = self._replica_warning, warning
+        now = time.monotonic()
+        if warning is None:
+            if before is not None:
+                _log.info("no queue lacks replicas on RabbitMQ's running nodes")
+        elif warning != before or now - self._replicas_logged >= limits.DAY:
+            _log.warning(warning)
+            self._replicas_logged = now
+
     def _log_hazards(self) -> None:
         """Log each harmful policy when it is new, when it first affects a queue, and daily."""
         before, self._logged, now = self._logged, {}, time.monotonic()
@@ -135,6 +159,15 @@ class RabbitMonitor:
             self._logged[key] = before[key]
         if before and not self._logged:
             _log.info("RabbitMQ has no harmful policy any more")
+
+
+async def replica_warning(api: ManagementApi) -> str | None:
+    """Return a warning if queues lack replicas or can't be listed, and otherwise None."""
+    try:
+        missing = await read_missing_replicas(api)
+    except ClusterError as error:
+        return f"{REPLICAS_UNREADABLE}: {error}"
+    return None if missing is None else str(missing)
 
 
 def _engine_warnings(engine: Mapping[str, Any]) -> list[str]:
