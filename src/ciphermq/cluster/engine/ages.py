@@ -129,7 +129,7 @@ class SealingSurvey:
         async with self._lock:
             if time.monotonic() > deadline:
                 return [OldestSealed(0, complete=False)] * len(names)
-            answers, complete = await self._survey(names, since_ms)
+            answers, complete, _ = await self._survey(names, since_ms)
         found = []
         for name in names:
             times = [each.get(name, 0) for each in answers]

@@ -67,6 +67,7 @@ class QueueBrowser:
         self,
         connection: ClusterConnection,
         declarations: Declarations,
+        locks: ScanLocks,
         redriver: Redriver,
         send_notice: Callable[[str], None],
     ) -> None:
@@ -74,7 +75,7 @@ class QueueBrowser:
         self._declarations = declarations
         self._redriver = redriver
         self._send_notice = send_notice
-        self._locks = ScanLocks(connection)
+        self._locks = locks
         self._excerpts = Excerpts()
         self._scanned: WeakKeyDictionary[Queue, int] = WeakKeyDictionary()
         """How many batches the latest scan of each queue has read."""

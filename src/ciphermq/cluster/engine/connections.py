@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import logging
 import random
 import ssl
 from collections import deque
@@ -38,10 +37,6 @@ _NONE: Final[Mapping[HostPort, float]] = {}
 FAILURES: Final = (AMQPError, OSError, RuntimeError, TimeoutError)
 """The exceptions that aiormq raises for a failed connection or channel. It raises `RuntimeError`
 for one that is closed."""
-
-# aiormq logs each lost connection as an error with a traceback. Silence it, because the engine logs
-# the loss in one sentence.
-logging.getLogger("aiormq").setLevel(logging.CRITICAL)
 
 
 class ClusterOptions(msgspec.Struct, frozen=True):

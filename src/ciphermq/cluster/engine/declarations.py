@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import math
 import time
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import asynccontextmanager, suppress
 from typing import Any, Final, NamedTuple
 
@@ -50,6 +50,8 @@ FOREIGN: Final = "ciphermq.foreign"
 """The queue in which the servers put messages that some other program has published to their
 queues.
 """
+CHECK: Final = "ciphermq.check"
+"""The empty queue with which the servers check that a node has a majority. See `node_check`."""
 
 _QUORUM: Final = {"x-queue-type": "quorum", "x-overflow": "reject-publish"}
 _NO_DELIVERY_LIMIT: Final = {"x-delivery-limit": 2**31 - 1}
@@ -91,7 +93,7 @@ class _Counts(NamedTuple):
     at: float
     batches: int
     consumers: int
-    """How many of the queue's consumers in RabbitMQ belong to other servers."""
+    """How many of the queue's consumers in RabbitMQ belong to other servers or to lost nodes."""
 
 
 def has_limit(spec: QueueSpec) -> bool:
@@ -124,7 +126,7 @@ def arguments(spec: QueueSpec) -> dict[str, Any]:
         unlimited = {member: getattr(_DEFAULTS, member) for member in exceeded(spec)}
         spec = msgspec.structs.replace(spec.declared, **unlimited)
     found: dict[str, Any] = {**_QUORUM, **_NO_DELIVERY_LIMIT}
-    if spec.name.startswith(DEAD_PREFIX) or spec.name in {EXPIRED, DUE, FOREIGN}:
+    if spec.name.startswith(DEAD_PREFIX) or spec.name in {EXPIRED, DUE, FOREIGN, CHECK}:
         return found
     found |= _EXPIRES
     if spec.ttl_ms:
@@ -179,6 +181,8 @@ class Declarations:
         self._connection = connection
         self._counts: dict[str, _Counts] = {}
         self._here: Callable[[str], int] = lambda _: 0
+        self._lost: dict[str, int] = {}
+        """How many of each queue's consumers belong to a node that is lost."""
         self._asked: set[str] = set()
         self._wake = asyncio.Event()
         self._counter: asyncio.Task[None] | None = None
@@ -254,6 +258,7 @@ class Declarations:
     async def delete_queue(self, name: str) -> int:
         """Delete a queue; return how many batches were in it."""
         self._counts.pop(name, None)
+        self._lost.pop(name, None)
         async with self._channel(f"queue {name!r}") as channel:
             return (await channel.queue_delete(name)).message_count or 0
 
@@ -315,7 +320,24 @@ class Declarations:
         if time.monotonic() - found.at > _COUNT_TTL:
             self._asked.add(name)
             self._wake.set()
-        return found.batches, found.consumers
+        return found.batches, max(0, found.consumers - self._lost.get(name, 0))
+
+    async def discount_lost(self, live: Mapping[str, int] | None) -> None:
+        """Leave a lost node's consumers out of `recent_counts`.
+
+        `live` says how many consumers all servers together have on each queue. Pass None to trust
+        RabbitMQ's counts again.
+        """
+        if live is None:
+            self._lost = {}
+            return
+        others = {name: number - self._here(name) for name, number in live.items()}
+        names = {name for name, found in self._counts.items() if found.consumers} - {EXPIRED}
+        await self._count_these(set(names))
+        self._lost = {
+            name: max(0, self._counts[name].consumers - max(0, others.get(name, 0)))
+            for name in names & self._counts.keys()
+        }
 
     def start_counting(self, names: Callable[[], list[str]], here: Callable[[str], int]) -> None:
         """Start the background task that counts the batches and consumers of the queues.

@@ -26,6 +26,7 @@ from ciphermq.cluster.engine.connections import FAILURES
 from ciphermq.cluster.engine.declarations import Declarations
 from ciphermq.cluster.engine.deliveries.returns import Returns
 from ciphermq.cluster.engine.fence import DeletionFence, DeletionOutcome
+from ciphermq.cluster.engine.lost_consumers import LostConsumers
 from ciphermq.cluster.engine.probe import ExactCounts, QueueProbe
 from ciphermq.cluster.engine.publisher import ConfirmedPublisher
 from ciphermq.cluster.engine.reader import QueueReaders
@@ -57,6 +58,7 @@ class ConditionalDeletion:
         repair: TopologyRepair,
         fence: DeletionFence,
         readers: QueueReaders,
+        lost: LostConsumers,
         returns: Returns,
         publisher: ConfirmedPublisher,
         clock: BrokerClock,
@@ -68,6 +70,7 @@ class ConditionalDeletion:
         self._repair = repair
         self._fence = fence
         self._readers = readers
+        self._lost = lost
         self._returns = returns
         self._publisher = publisher
         self._clock = clock
@@ -96,7 +99,8 @@ class ConditionalDeletion:
             return await self._topology.delete_queue(queue, partial(self._require_unused, name))
 
     async def _require_unused(self, name: str) -> None:
-        if consumers := (await self._declarations.exact_counts(name)).consumers:
+        consumers = (await self._declarations.exact_counts(name)).consumers
+        if consumers and not await self._lost.are_all_lost(name):
             raise _in_use(name, consumers)
         # Check again that no client of this server consumes the queue. This server has stopped
         # reading the queue for the deletion, so RabbitMQ's count would miss a client that has
@@ -147,7 +151,10 @@ class ConditionalDeletion:
 
         async def delete(spec: QueueSpec) -> None:
             async with self._declarations.probe(name) as probe:
-                _require_empty(name, await probe.counts(), if_unused=if_unused)
+                counts = await probe.counts()
+                if counts.consumers and not counts.batches and await self._lost.are_all_lost(name):
+                    raise _held_by_lost_node(name)
+                _require_empty(name, counts, if_unused=if_unused)
                 # Tell all servers to refuse batches for the queue only now that it has been found
                 # empty. If we did that before the first check, senders would be disturbed even by a
                 # deletion that is going to be refused.
@@ -222,6 +229,15 @@ def _require_empty(name: str, counts: ExactCounts, *, if_unused: bool) -> None:
             "consumers, and RabbitMQ doesn't tell what they hold. Stop them first, or delete the "
             "queue without if_empty"
         )
+
+
+def _held_by_lost_node(name: str) -> PreconditionFailed:
+    # RabbitMQ doesn't requeue the batches that a cancelled consumer held when its node was lost.
+    return PreconditionFailed(
+        f"queue {name!r} may hold unacknowledged messages: it had consumers at a RabbitMQ node "
+        "that is down, and RabbitMQ doesn't tell what they hold. Start or remove that node first, "
+        "or delete the queue without if_empty"
+    )
 
 
 def _not_empty(name: str, batches: int) -> PreconditionFailed:

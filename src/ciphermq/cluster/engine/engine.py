@@ -32,6 +32,7 @@ from ciphermq.cluster.engine.administration import QueueAdministration
 from ciphermq.cluster.engine.ages import HeldAges, SealingSurvey
 from ciphermq.cluster.engine.backlog import Backlog
 from ciphermq.cluster.engine.browser import QueueBrowser
+from ciphermq.cluster.engine.census import ServerCensus
 from ciphermq.cluster.engine.connections import ClusterConnection, ClusterOptions
 from ciphermq.cluster.engine.declarations import Declarations
 from ciphermq.cluster.engine.delays import DelayedBatches
@@ -44,6 +45,8 @@ from ciphermq.cluster.engine.fence import DeletionFence
 from ciphermq.cluster.engine.health import ServerHealth
 from ciphermq.cluster.engine.ingress import ClientIngress
 from ciphermq.cluster.engine.losses import QueueLosses
+from ciphermq.cluster.engine.lost_consumers import LostConsumers
+from ciphermq.cluster.engine.node_check import NodeCheck
 from ciphermq.cluster.engine.notices import CHANGES, EVERYTHING, GROUP, ServerNotices
 from ciphermq.cluster.engine.pausing import QueuePausing
 from ciphermq.cluster.engine.pool import ConnectionPool
@@ -53,6 +56,7 @@ from ciphermq.cluster.engine.reader_manager import OWN_READERS, ReaderManager
 from ciphermq.cluster.engine.redrive import Redriver
 from ciphermq.cluster.engine.repair import TopologyRepair
 from ciphermq.cluster.engine.roll_call import RollCall
+from ciphermq.cluster.engine.scan_locks import ScanLocks
 from ciphermq.cluster.engine.set_aside import SetAsideQueue
 from ciphermq.cluster.engine.sharing import BacklogSharing
 from ciphermq.cluster.engine.silent_nodes import SilentNodes
@@ -165,7 +169,9 @@ class RabbitEngine:
         self._build_topology()
         self._build_deliveries()
         self._build_publishing()
-        self._build_administration()
+        lost_consumers = self._build_roll_calls()
+        self._build_administration(lost_consumers)
+        node_check = NodeCheck(self._options, self._pool, [self._reading, self._writing])
         self._broker.state.deliveries.begin(self._clock())
         try:
             await self._reading.open()
@@ -193,6 +199,8 @@ class RabbitEngine:
         self._tasks.start(restarting(self._sharing.watch))
         self._tasks.start(restarting(self._pausing.watch))
         self._tasks.start(restarting(self._silent.watch))
+        self._tasks.start(restarting(node_check.watch))
+        self._tasks.start(restarting(lost_consumers.watch))
         self._tasks.start(restarting(self._health.watch_connections))
         self._tasks.start(restarting(self._health.keep_connecting))
         self._tasks.start(restarting(self._health.log_alarms))
@@ -261,9 +269,9 @@ class RabbitEngine:
     # --- building the parts -------------------------------------------------------------------
 
     def _build_topology(self) -> None:
-        self._reading = ClusterConnection(self._options, "queues")
         self._pool = ConnectionPool(self._options, "deliveries")
-        self._writing = ClusterConnection(self._options, "publishes")
+        self._reading = ClusterConnection(self._options, "queues", avoided=self._pool.avoided)
+        self._writing = ClusterConnection(self._options, "publishes", avoided=self._pool.avoided)
         self._publisher = ConfirmedPublisher(self._writing, self._options.timeout)
         self._declarations = Declarations(self._reading)
         self._notices = ServerNotices(self._reading, self._publisher, self._on_notice)
@@ -394,7 +402,14 @@ class RabbitEngine:
             on_delete=self._payloads.clean_soon,
         )
 
-    def _build_administration(self) -> None:
+    def _build_roll_calls(self) -> LostConsumers:
+        census = ServerCensus(self._reading, self._publisher)
+        self._roll_call = RollCall(
+            self._notices, self._declarations, census, self._tasks, self._manager.consumers_here
+        )
+        return LostConsumers(self._roll_call, self._declarations, self._readers)
+
+    def _build_administration(self, lost_consumers: LostConsumers) -> None:
         self._deletion = ConditionalDeletion(
             self._topology,
             self._shared.locks,
@@ -402,6 +417,7 @@ class RabbitEngine:
             self._repair,
             self._fence,
             self._readers,
+            lost_consumers,
             self._returns,
             self._publisher,
             self.clock,
@@ -414,11 +430,9 @@ class RabbitEngine:
             self._tasks,
             on_redrive=self._payloads.redriven,
         )
+        locks = ScanLocks(self._reading, self._publisher)
         self._browser = QueueBrowser(
-            self._reading, self._declarations, redriver, self._notices.send
-        )
-        self._roll_call = RollCall(
-            self._notices, self._declarations, self._tasks, self._manager.consumers_here
+            self._reading, self._declarations, locks, redriver, self._notices.send
         )
         self._health = ServerHealth(
             reading=self._reading,

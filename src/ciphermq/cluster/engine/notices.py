@@ -178,7 +178,7 @@ class ServerNotices:
         self._sent += 1
         properties = Basic.Properties(message_id=f"notice.{self._sent}")
         with suppress(Refused):
-            await self._publisher.publish(notice.encode(), properties, exchange=CHANGES, key="")
+            await self._publisher.offer(notice.encode(), properties, exchange=CHANGES, key="")
 
     async def stop(self) -> None:
         """Stop listening."""

@@ -18,7 +18,8 @@ from ciphermq.cluster.engine.roll_call import RollCall, RollQuestion
 from ciphermq.cluster.engine.topology import ClusterTopology
 from ciphermq.errors import PreconditionFailed, Refused
 
-_SUBJECT: Final = "pause"
+PAUSE: Final = "pause"
+"""The subject of the `RollCall` question that makes all servers pause some queues."""
 _POLL_INTERVAL: Final = 5.0
 """Seconds between two reads of a paused queue's settings."""
 
@@ -37,18 +38,18 @@ class QueuePausing:
         self._roll_call = roll_call
         self._readers = readers
         self._manager = manager
-        roll_call.subjects[_SUBJECT] = self._answer
+        roll_call.subjects[PAUSE] = self._answer
 
     async def pause(self, name: str) -> None:
         """Pause a queue at all servers. Raise `PreconditionFailed` unless all of them confirm."""
-        if not (await self._roll_call.ask(_SUBJECT, [])).complete:
+        if not (await self._roll_call.ask(PAUSE, [])).complete:
             raise PreconditionFailed(
                 f"queue {name!r} was not paused: a server of the cluster is older than 2.0.0b3, "
                 "and would go on delivering, or it does not answer. Upgrade all servers, and "
                 "check that RabbitMQ has no alarm"
             )
         await self._topology.update_queue(name, {"paused": True})
-        if not (await self._roll_call.ask(_SUBJECT, [name])).complete:
+        if not (await self._roll_call.ask(PAUSE, [name])).complete:
             raise PreconditionFailed(
                 f"queue {name!r} is paused, but a server has not confirmed that, and may still "
                 "deliver; pause the queue again"

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Iterator
 from typing import Final
 
 from ciphermq.cluster.engine.connections import ClusterConnection, ClusterOptions
@@ -30,10 +31,14 @@ class ConnectionPool:
         self._options = options
         self._purpose = purpose
         self._users: dict[ClusterConnection, int] = {}
-        self._avoided: dict[HostPort, float] = {}
+        self.avoided: dict[HostPort, float] = {}
+        """The nodes that new connections try last, each with the time until which that applies."""
 
     def __len__(self) -> int:
         return len(self._users)
+
+    def __iter__(self) -> Iterator[ClusterConnection]:
+        return iter(self._users)
 
     def in_use(self) -> list[ClusterConnection]:
         """Return the connections on which at least one queue is being read."""
@@ -47,17 +52,18 @@ class ConnectionPool:
         usable = (
             each
             for each, users in self._users.items()
-            if users < most and self._avoided.get(each.node, 0) <= now
+            if users < most and self.avoided.get(each.node, 0) <= now
         )
         connection = next(usable, None) or ClusterConnection(
-            self._options, self._purpose, avoided=self._avoided
+            self._options, self._purpose, avoided=self.avoided
         )
         self._users[connection] = self._users.get(connection, 0) + 1
         return connection
 
-    def avoid(self, node: HostPort) -> None:
-        """Prefer other nodes than `node` for the next `_COOL_DOWN` seconds."""
-        self._avoided[node] = asyncio.get_running_loop().time() + _COOL_DOWN
+    def avoid(self, node: HostPort, seconds: float = _COOL_DOWN) -> None:
+        """Prefer other nodes than `node` for at least the next `seconds`."""
+        until = asyncio.get_running_loop().time() + seconds
+        self.avoided[node] = max(until, self.avoided.get(node, 0))
 
     def release(self, connection: ClusterConnection) -> None:
         """Record that a reader no longer needs its channel on `connection`."""

@@ -149,6 +149,40 @@ class ConfirmedPublisher:
             if sender and not order:
                 del self._orders[sender]
 
+    async def offer(
+        self, body: bytes, properties: Basic.Properties, *, exchange: str, key: str
+    ) -> bool:
+        """Publish a message to servers' exclusive queues; return False if a queue has refused it.
+
+        With Khepri, a lost node's exclusive queues remain. RabbitMQ refuses each message to such a
+        queue, possibly after many seconds, although all other queues have got the message. So a
+        refusal is not retried, and a slow answer causes no failover.
+
+        Raises `Unroutable` if there is no queue, and otherwise the errors of `publish`.
+        """
+        try:
+            async with asyncio.timeout(self._timeout):
+                while True:
+                    if self._connection.blocked():
+                        await asyncio.sleep(_ALARM_RETRY_DELAY)
+                        continue
+                    self._check_size(body)
+                    channel = await self._open()
+                    connection = cast("NodeConnection", channel.connection)
+                    try:
+                        await connection.publish(channel, body, properties, exchange, key)
+                    except PublishError as error:
+                        raise _unroutable(exchange, key) from error
+                    except DeliveryError:
+                        return False
+                    except FAILURES as error:
+                        self._raise_if_cause(str(error), exchange)
+                        await asyncio.sleep(_ELECTION_RETRY_DELAY)
+                    else:
+                        return True
+        except TimeoutError:
+            raise Unavailable(self._why_unconfirmed()) from None
+
     async def _publish(
         self,
         order: SendingOrder,
@@ -185,9 +219,7 @@ class ConfirmedPublisher:
                 await connection.publish(channel, body, properties, exchange, key)
             except PublishError as error:
                 outcome.maybe_stored = earlier
-                raise Unroutable(
-                    f"RabbitMQ has no queue for exchange {exchange!r} and routing key {key!r}"
-                ) from error
+                raise _unroutable(exchange, key) from error
             except DeliveryError as error:
                 # RabbitMQ has refused the message. If it was routed to several queues, some of them
                 # may have stored it all the same.
@@ -316,3 +348,7 @@ class ConfirmedPublisher:
         self._low_water_marks = [each for each in self._low_water_marks if pending > each[0]]
         for callback in ready:
             callback()
+
+
+def _unroutable(exchange: str, key: str) -> Unroutable:
+    return Unroutable(f"RabbitMQ has no queue for exchange {exchange!r} and routing key {key!r}")

@@ -4,12 +4,17 @@ No table lists the servers. But every server, of any version, consumes the queue
 answer says how many of that queue's consumers belong to the answering server. The answers are
 complete when they add up to RabbitMQ's own count of consumers. An older server ignores the
 question, and so shows up as a consumer that no answer accounts for.
+
+A lost RabbitMQ node's consumers look the same. So if answers stay missing, a `ServerCensus` finds
+out how many of the consumers are alive.
 """
 
 from __future__ import annotations
 
 import asyncio
+import random
 import secrets
+from collections import deque
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import Final, NamedTuple
@@ -17,6 +22,7 @@ from typing import Final, NamedTuple
 import msgspec
 
 from ciphermq._common.decoding import UNDECODABLE
+from ciphermq.cluster.engine.census import ServerCensus
 from ciphermq.cluster.engine.declarations import EXPIRED, Declarations
 from ciphermq.cluster.engine.notices import ServerNotices
 from ciphermq.cluster.engine.tasks import EngineTasks
@@ -29,6 +35,15 @@ _ANSWER_TIMEOUT: Final = 5.0
 clients need two rounds of questions, and both must fit within the client's request timeout.
 """
 _RECOUNT_INTERVAL: Final = 0.25
+_REPEAT_DELAY: Final = 2.5
+"""Seconds after which an open question is asked once more. A server that is moving to another node
+misses the question or the answers.
+"""
+_CENSUS_DELAY: Final = 1.0
+"""Seconds that a roll call waits for missing answers before it takes a census."""
+_CENSUS_TTL: Final = 30.0
+"""Seconds for which the last census is good enough for a roll call that needn't be exact."""
+_REMEMBERED_QUESTIONS: Final = 64
 
 
 class RollQuestion(msgspec.Struct, frozen=True):
@@ -47,6 +62,13 @@ class _RollAnswer(msgspec.Struct, frozen=True):
     values: dict[str, int]
 
 
+class _Census(NamedTuple):
+    at: float
+    counted: int
+    """RabbitMQ's count of the consumers of the queue `EXPIRED`."""
+    live: int
+
+
 class RollResult(NamedTuple):
     """All servers' answers to a question, and whether every server has answered.
 
@@ -55,6 +77,8 @@ class RollResult(NamedTuple):
 
     answers: list[dict[str, int]]
     complete: bool
+    lost: bool = False
+    """Whether RabbitMQ was found to count consumers of a lost node."""
 
 
 class RollCall:
@@ -67,11 +91,15 @@ class RollCall:
         self,
         notices: ServerNotices,
         declarations: Declarations,
+        census: ServerCensus,
         tasks: EngineTasks,
         consumers_here: Callable[[str], int],
     ) -> None:
         self._notices = notices
         self._declarations = declarations
+        self._census = census
+        self._last_census: _Census | None = None
+        self._answered: deque[str] = deque(maxlen=_REMEMBERED_QUESTIONS)
         self._tasks = tasks
         self._consumers_here = consumers_here
         self._open: dict[str, asyncio.Queue[_RollAnswer]] = {}
@@ -82,18 +110,26 @@ class RollCall:
         server's answer. If the function raises `Refused`, this server sends no answer.
         """
 
-    async def ask(self, subject: str, queues: list[str], since_ms: int = 0) -> RollResult:
+    async def ask(
+        self, subject: str, queues: list[str], since_ms: int = 0, *, exact: bool = True
+    ) -> RollResult:
         """Ask all servers a question, and return their answers.
 
-        This returns when all servers have answered, or after `_ANSWER_TIMEOUT`.
+        This returns when all servers have answered, or after `_ANSWER_TIMEOUT`. Without `exact`, a
+        recent census is trusted. That is quicker while a node is down, but can miss a server.
         """
         question = RollQuestion(secrets.token_hex(8), subject, queues, since_ms)
-        arrived = self._open[question.id] = asyncio.Queue()
+        repetition = msgspec.structs.replace(question, id=secrets.token_hex(8))
+        arrived = self._open[question.id] = self._open[repetition.id] = asyncio.Queue()
         answers: dict[str, _RollAnswer] = {}
-        loop, complete = asyncio.get_running_loop(), False
-        deadline = loop.time() + _ANSWER_TIMEOUT
+        loop = asyncio.get_running_loop()
+        complete = lost = False
+        began = loop.time()
+        deadline = began + _ANSWER_TIMEOUT
+        census_at = began + _CENSUS_DELAY
+        repeating = loop.call_later(_REPEAT_DELAY, self._send, repetition)
         try:
-            self._notices.send(_QUESTION + msgspec.json.encode(question).decode())
+            self._send(question)
             while not complete and loop.time() < deadline:
                 with suppress(TimeoutError):
                     answer = await asyncio.wait_for(arrived.get(), _RECOUNT_INTERVAL)
@@ -104,17 +140,45 @@ class RollCall:
                     # add up to RabbitMQ's count of that queue's consumers. A count of 0 proves
                     # nothing, because RabbitMQ also reports 0 if the queue's leader is slow.
                     _, counted = await self._declarations.counts(EXPIRED)
-                    complete = 0 < counted <= sum(each.consumers for each in answers.values())
+                    answered = sum(each.consumers for each in answers.values())
+                    if exact and counted > answered and loop.time() >= census_at:
+                        await asyncio.wait(
+                            [self._tasks.start(self._take_census(counted))],
+                            timeout=deadline - loop.time(),
+                        )
+                        # Two servers' censuses disturb each other, so retry at a random time.
+                        census_at = loop.time() + random.uniform(0, _CENSUS_DELAY)  # noqa: S311
+                    live = self._live(counted, since=began if exact else began - _CENSUS_TTL)
+                    complete, lost = 0 < live <= answered, live < counted
         finally:
-            del self._open[question.id]
-        return RollResult([each.values for each in answers.values()], complete)
+            repeating.cancel()
+            del self._open[question.id], self._open[repetition.id]
+        return RollResult([each.values for each in answers.values()], complete, lost)
+
+    def _send(self, question: RollQuestion) -> None:
+        self._notices.send(_QUESTION + msgspec.json.encode(question).decode())
+
+    async def _take_census(self, counted: int) -> None:
+        began = asyncio.get_running_loop().time()
+        if (live := await self._census.count(counted)) is not None:
+            self._last_census = _Census(began, counted, live)
+
+    def _live(self, counted: int, since: float) -> int:
+        """Return how many of the `counted` consumers are alive: all, unless a census says fewer."""
+        census = self._last_census
+        if census is not None and census.at >= since and census.counted == counted:
+            return census.live
+        return counted
 
     def on_notice(self, notice: str) -> None:
         """Handle a question or an answer; ignore other notices."""
         with suppress(*UNDECODABLE):
             if notice.startswith(_QUESTION):
                 question = msgspec.json.decode(notice.removeprefix(_QUESTION), type=RollQuestion)
-                if question.subject in self.subjects:
+                # While a node is down, a server of an earlier release repeats each notice dozens of
+                # times. So answer each question only once.
+                if question.subject in self.subjects and question.id not in self._answered:
+                    self._answered.append(question.id)
                     self._tasks.start(self._answer(question))
             elif notice.startswith(_ANSWER):
                 answer = msgspec.json.decode(notice.removeprefix(_ANSWER), type=_RollAnswer)

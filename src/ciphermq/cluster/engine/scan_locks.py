@@ -3,11 +3,16 @@
 A scan hides the batches that it holds. So two concurrent scans would each miss batches, and would
 mix up their order. The lock between servers is an exclusive queue in RabbitMQ. That works while
 PostgreSQL is down, and the lock ends with the connection that holds the scan's batches.
+
+With Khepri, a lost node's exclusive queues remain until that node is back, and nobody can delete
+them. Such a queue differs from a live lock in that it refuses messages. All servers then use the
+lock with the next number instead.
 """
 
 from __future__ import annotations
 
 import asyncio
+import secrets
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from hashlib import sha256
@@ -16,9 +21,11 @@ from weakref import WeakValueDictionary
 
 from aiormq import Channel
 from aiormq.exceptions import ChannelLockedResource, ChannelPreconditionFailed
+from pamqp.commands import Basic
 
 from ciphermq.cluster.engine.connections import FAILURES, ClusterConnection, close_channel
-from ciphermq.errors import Unavailable
+from ciphermq.cluster.engine.publisher import ConfirmedPublisher
+from ciphermq.errors import Refused, Unavailable
 
 _PREFIX: Final = "ciphermq.scan."
 _ARGUMENTS: Final[dict[str, Any]] = {"x-queue-type": "classic", "x-expires": 600_000}
@@ -31,8 +38,9 @@ _RETRY_DELAY: Final = 0.2
 class ScanLocks:
     """The locks on the queues that this server scans."""
 
-    def __init__(self, connection: ClusterConnection) -> None:
+    def __init__(self, connection: ClusterConnection, publisher: ConfirmedPublisher) -> None:
         self._connection = connection
+        self._publisher = publisher
         self._local: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
 
     @asynccontextmanager
@@ -46,8 +54,7 @@ class ScanLocks:
         except TimeoutError:
             raise _busy(queue) from None
         try:
-            name = _PREFIX + sha256(queue.encode()).hexdigest()[:32]
-            channel = await self._acquire(name, queue, deadline)
+            name, channel = await self._acquire(queue, deadline)
             try:
                 yield
             finally:
@@ -58,23 +65,57 @@ class ScanLocks:
         finally:
             local.release()
 
-    async def _acquire(self, name: str, queue: str, deadline: float) -> Channel | None:
-        while asyncio.get_running_loop().time() < deadline:
-            channel = await self._connection.channel()
-            try:
-                await channel.queue_declare(name, exclusive=True, arguments=dict(_ARGUMENTS))
-            except ChannelLockedResource:
+    async def _acquire(self, queue: str, deadline: float) -> tuple[str, Channel | None]:
+        """Take the first of a queue's locks that is not on a lost node; return name and channel."""
+        number = 0
+        # The test for a lost node can take seconds, and waits during an alarm. It runs in the
+        # background, because the holder may release the lock meanwhile.
+        is_lost: asyncio.Task[bool] | None = None
+        try:
+            while asyncio.get_running_loop().time() < deadline:
+                name = lock_name(queue, number)
+                try:
+                    return name, await self._declare(name)
+                except ChannelLockedResource:
+                    if is_lost is not None and is_lost.done():
+                        number += is_lost.result()
+                        is_lost = None
+                    elif is_lost is None:
+                        is_lost = asyncio.create_task(self._is_on_lost_node(name))
                 await asyncio.sleep(_RETRY_DELAY)
-            except ChannelPreconditionFailed:
-                # The virtual host has as many queues as its limit allows. An operator must still be
-                # able to inspect and purge queues, so go on without the lock.
-                return None
-            except FAILURES as error:
-                await close_channel(channel)
-                raise Unavailable(f"RabbitMQ can't be asked: {error}") from error
-            else:
-                return channel
+        finally:
+            if is_lost is not None:
+                is_lost.cancel()
         raise _busy(queue)
+
+    async def _declare(self, name: str) -> Channel | None:
+        """Take a lock, or raise `ChannelLockedResource`."""
+        channel = await self._connection.channel()
+        try:
+            await channel.queue_declare(name, exclusive=True, arguments=dict(_ARGUMENTS))
+        except ChannelLockedResource:
+            raise
+        except ChannelPreconditionFailed:
+            # The virtual host has as many queues as its limit allows. An operator must still be
+            # able to inspect and purge queues, so go on without the lock.
+            return None
+        except FAILURES as error:
+            await close_channel(channel)
+            raise Unavailable(f"RabbitMQ can't be asked: {error}") from error
+        return channel
+
+    async def _is_on_lost_node(self, name: str) -> bool:
+        properties = Basic.Properties(message_id=f"lock.{secrets.token_hex(8)}")
+        try:
+            return not await self._publisher.offer(b"", properties, exchange="", key=name)
+        except Refused:
+            return False
+
+
+def lock_name(queue: str, number: int) -> str:
+    """Return the name of one of a queue's locks. Servers of earlier releases know only number 0."""
+    name = _PREFIX + sha256(queue.encode()).hexdigest()[:32]
+    return f"{name}.{number}" if number else name
 
 
 def _busy(queue: str) -> Unavailable:

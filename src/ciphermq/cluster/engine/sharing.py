@@ -71,7 +71,8 @@ class BacklogSharing:
         readers = [each for each in self._readers if self._has_surplus(each)]
         if not readers:
             return
-        answers, _ = await self._roll_call.ask(_SUBJECT, sorted({each.name for each in readers}))
+        names = sorted({each.name for each in readers})
+        answers = (await self._roll_call.ask(_SUBJECT, names, exact=False)).answers
         for reader in readers:
             if any(each.get(reader.name) for each in answers) and self._has_surplus(reader):
                 reader.counts_messages = True

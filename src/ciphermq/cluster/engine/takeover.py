@@ -109,7 +109,7 @@ class ConsumerTakeover:
         with suppress(Refused, *FAILURES):
             _, consumers = await self._declarations.counts(name)
             if consumers or loop.time() - began > _SLOW_COUNT:
-                await self._roll_call.ask(_SUBJECT, [name])
+                await self._roll_call.ask(_SUBJECT, [name], exact=False)
 
     # --- at every server ----------------------------------------------------------------------
 

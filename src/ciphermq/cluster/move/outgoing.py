@@ -21,6 +21,7 @@ from ciphermq._common.clock import now_ms
 from ciphermq.cluster.catalog.topology import PostgresTopology, SharedTopology
 from ciphermq.cluster.engine import delays
 from ciphermq.cluster.engine.catalog_errors import available
+from ciphermq.cluster.engine.census import ServerCensus
 from ciphermq.cluster.engine.connections import (
     FAILURES,
     ClusterConnection,
@@ -51,6 +52,9 @@ class ClusterQueues:
         # slow to confirm, and that must not interrupt our reading of the queues.
         self._marking = ClusterConnection(options, "marks of a move")
         self._publisher = ConfirmedPublisher(self._marking, options.timeout)
+        self._census = ServerCensus(self._connection, self._publisher)
+        self._lost_consumers = 0
+        """How many consumers the queue `EXPIRED` had when a census found none of them alive."""
         self._shared = topology
         self.payloads = topology.payloads
         self._set_aside_queue = SetAsideQueue(self._declarations, self._publisher)
@@ -75,12 +79,21 @@ class ClusterQueues:
     async def servers(self) -> int:
         """Return how many servers of the cluster are running.
 
-        Every server consumes the queue `EXPIRED`, so this counts that queue's consumers.
+        Every server consumes the queue `EXPIRED`, so this counts that queue's consumers, without
+        those of a lost node.
         """
         try:
-            return (await self._declarations.exact_counts(EXPIRED)).consumers
+            counted = (await self._declarations.exact_counts(EXPIRED)).consumers
         except NotFound:
             return 0
+        # Without servers, expired batches pile up in the queue, and would disturb a further census.
+        # So rely on the last one until the count changes.
+        if counted in (0, self._lost_consumers):
+            self._lost_consumers = counted
+            return 0
+        live = await self._census.count(counted)
+        self._lost_consumers = counted if live == 0 else 0
+        return counted if live is None else live
 
     async def batches(self, queues: Iterable[str]) -> dict[str, int]:
         """Return how many batches wait in each of `queues` that exists.

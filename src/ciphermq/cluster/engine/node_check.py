@@ -1,0 +1,135 @@
+"""Moves all of a server's connections off a RabbitMQ node that has lost the cluster's majority.
+
+With Khepri, RabbitMQ's metadata store since 4.2, such a node keeps its connections open and sends
+heartbeats, but delivers nothing. A reader can't tell that from an empty queue, or from a full
+prefetch. Nor do a queue's counts show it, because a deposed leader goes on reporting them.
+
+So the server regularly asks each node for a message from the empty quorum queue `CHECK`. That
+request goes through the queue's replicated log, so only a node with a majority can answer it.
+Unlike a publish, it also works during a memory or disk alarm. RabbitMQ closes a connection on which
+the request fails, so the check has connections of its own.
+
+A node is left only while another node passes the check. During an election or an outage of the
+whole cluster, leaving would redeliver batches for nothing. A node that refuses the login or is
+unreachable is not judged here: the heartbeats deal with it, late enough to keep the order.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import Sequence
+from contextlib import suppress
+from typing import Final
+
+import msgspec
+from aiormq.exceptions import ChannelAccessRefused, ChannelNotFoundEntity
+
+from ciphermq._common.telemetry import get_logger
+from ciphermq.cluster.engine.connections import (
+    FAILURES,
+    ClusterConnection,
+    ClusterOptions,
+    close_channel,
+)
+from ciphermq.cluster.engine.declarations import CHECK, Declarations
+from ciphermq.cluster.engine.pool import ConnectionPool
+from ciphermq.errors import ClusterError, Refused
+from ciphermq.protocol.topology import QueueSpec
+from ciphermq.transport.address import HostPort, format_address
+
+_INTERVAL: Final = 3.0
+"""Seconds between two checks, and the time that a node has to pass one."""
+_MAX_FAILURES: Final = 3
+"""How many checks a node must fail before it is left. Nodes learn of a queue's new leader at
+different times, so one failure proves nothing.
+"""
+_COOL_DOWN: Final = 15.0
+"""Seconds after a failed check for which new connections prefer other nodes."""
+
+_log = get_logger("engine")
+
+
+class NodeCheck:
+    """Checks which nodes reach the cluster's majority, and leaves the other nodes."""
+
+    def __init__(
+        self, options: ClusterOptions, pool: ConnectionPool, others: Sequence[ClusterConnection]
+    ) -> None:
+        """Watch over the connections in `pool`, and the server's `others`."""
+        self._options = options
+        self._pool = pool
+        self._others = others
+        self._failures: Counter[HostPort] = Counter()
+        """How many checks each node has failed, while another node passed, since it last passed."""
+        self._declaring = asyncio.Lock()
+
+    async def watch(self) -> None:
+        """Check the nodes until cancelled. Return at once if there is no other node to go to."""
+        connections = {
+            node: ClusterConnection(msgspec.structs.replace(self._options, nodes=(node,)), "check")
+            for node in self._options.nodes
+        }
+        try:
+            while len(connections) > 1:
+                checks = asyncio.gather(*map(self._check, connections.values()))
+                passed, _ = await asyncio.gather(checks, asyncio.sleep(_INTERVAL))
+                self._judge(dict(zip(connections, passed, strict=True)))
+        finally:
+            try:
+                await asyncio.gather(*(each.close() for each in connections.values()))
+            finally:  # a node that is stuck doesn't confirm the closing
+                for each in connections.values():
+                    each.leave()
+
+    async def _check(self, connection: ClusterConnection) -> bool | None:
+        """Return whether a node reaches the majority, or None if the node can't be asked."""
+        passed = None
+        try:
+            async with asyncio.timeout(_INTERVAL):
+                await connection.open()
+                passed = False
+                channel = await connection.channel()
+                try:
+                    await channel.basic_get(CHECK, no_ack=True)
+                except ChannelNotFoundEntity:
+                    await self._declare(connection)
+                    return None
+                except ChannelAccessRefused:
+                    return None
+                await close_channel(channel)
+                return True
+        except (ClusterError, Refused, *FAILURES):
+            # The request may be waiting for a former leader, even at a node that has a majority.
+            # So begin the next check afresh.
+            connection.leave()
+            return passed
+
+    async def _declare(self, connection: ClusterConnection) -> None:
+        # RabbitMQ may have as many queues as its limit allows. The next check then tries again.
+        async with self._declaring:
+            with suppress(Refused):
+                await Declarations(connection).queue(QueueSpec(CHECK))
+
+    def _judge(self, results: dict[HostPort, bool | None]) -> None:
+        if not any(results.values()):
+            return
+        for node, passed in results.items():
+            if passed:
+                if self._failures.pop(node, 0) >= _MAX_FAILURES:
+                    _log.info("a RabbitMQ node is back in its cluster", node=format_address(node))
+            elif passed is not None:
+                self._failures[node] += 1
+                if self._failures[node] == _MAX_FAILURES:
+                    _log.warning(
+                        "a RabbitMQ node is cut off from most of its cluster: using other nodes",
+                        node=format_address(node),
+                    )
+                if self._failures[node] >= _MAX_FAILURES:
+                    self._leave(node)
+
+    def _leave(self, node: HostPort) -> None:
+        self._pool.avoid(node, _COOL_DOWN)
+        for connection in (*self._others, *self._pool):
+            if connection.node == node:
+                connection.leave()

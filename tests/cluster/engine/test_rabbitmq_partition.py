@@ -1,0 +1,112 @@
+"""A server whose node has lost the majority, but keeps its connections open.
+
+One node behind two links stands for a cluster. `make faults` partitions real nodes.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import struct
+from collections.abc import AsyncIterator
+from contextlib import suppress
+
+import pytest
+from pamqp.commands import Channel
+
+from ciphermq.cluster.catalog.topology import PostgresTopology
+from ciphermq.cluster.engine import RabbitEngine, connections, node_check
+from ciphermq.protocol.topology import QueueSpec
+from cluster.helpers.servers_kit import running
+from support.machine.lossy_proxy import LossyProxy
+from support.queues.engine_kit import batch, consume, publish
+from support.rabbit.rabbitmq import Vhost
+from support.waiting import until_async
+
+pytestmark = pytest.mark.extended
+
+HEAD = struct.Struct(">BHI")
+CHANNEL_OPENED = struct.pack(">I", Channel.OpenOk.index)
+
+
+class Link(LossyProxy):
+    """A link to a node. Without a majority, only logins, heartbeats and new channels work."""
+
+    has_majority = True
+
+    async def _pass(
+        self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, *, from_broker: bool
+    ) -> None:
+        if not from_broker:
+            await super()._pass(reader, writer, from_broker=False)
+            return
+        try:
+            with suppress(OSError, EOFError):
+                while True:
+                    head = await reader.readexactly(HEAD.size)
+                    _, channel, size = HEAD.unpack(head)
+                    rest = await reader.readexactly(size + 1)
+                    if self.has_majority or not channel or rest.startswith(CHANNEL_OPENED):
+                        writer.write(head + rest)
+        finally:
+            writer.transport.abort()
+
+
+@pytest.fixture
+async def links(vhost: Vhost) -> AsyncIterator[tuple[Link, Link]]:
+    async with Link(vhost.node.port) as one, Link(vhost.node.port) as two:
+        yield one, two
+
+
+@pytest.fixture
+async def engine(
+    vhost: Vhost,
+    topology: PostgresTopology,
+    links: tuple[Link, Link],
+    monkeypatch: pytest.MonkeyPatch,
+) -> AsyncIterator[RabbitEngine]:
+    """An engine that has all its connections at the first link."""
+    monkeypatch.setattr(node_check, "_INTERVAL", 0.5)
+    monkeypatch.setattr(connections.random, "randrange", lambda _: 0)
+    monkeypatch.setattr(connections, "_HEAD_START", 60.0)
+    nodes = tuple(("127.0.0.1", link.port) for link in links)
+    async with running(vhost, topology, nodes=nodes) as found:
+        await found.declare_queue(QueueSpec("q"))
+        await until_async(lambda: "ciphermq.check" in vhost.counts(), "the queue for the check")
+        yield found
+        for link in links:
+            link.has_majority = True
+
+
+async def test_all_connections_leave_the_node_even_while_a_job_waits_for_its_retry(
+    engine: RabbitEngine, links: tuple[Link, Link]
+) -> None:
+    _, consumer = await consume(engine)
+    await publish(engine, paused := batch())
+    await until_async(lambda: len(consumer.got) == 1, "the first batch")
+    await engine.nack(consumer, consumer.got[0].tag, None, requeue=True, delay_ms=300_000)
+    links[0].has_majority = False
+    await publish(engine, *(sent := [batch() for _ in range(5)]))
+    ids = [each.header.batch_id for each in (paused, *sent)]
+    await until_async(lambda: ids[-1] in consumer.ids(), "the last batch")
+    assert list(dict.fromkeys(consumer.ids())) == ids
+    await engine.declare_queue(QueueSpec("other"))
+    used = {each.node[1] for each in (engine._reading, engine._writing, *engine._pool.in_use())}
+    assert used == {links[1].port}
+
+
+@pytest.mark.parametrize("outage", ["no majority anywhere", "no further logins"])
+async def test_a_node_is_kept_unless_it_fails_where_another_passes(
+    engine: RabbitEngine, links: tuple[Link, Link], outage: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    connection = await engine._reading.open()
+    check, rounds = node_check.NodeCheck._judge, []
+    monkeypatch.setattr(node_check.NodeCheck, "_judge", lambda *args: rounds.append(check(*args)))
+    links[0].has_majority = False
+    if outage == "no further logins":
+        links[0].open = False
+    else:
+        links[1].has_majority = False
+    await until_async(lambda: len(rounds) > node_check._MAX_FAILURES + 1, "some checks")
+    assert not connection.is_closed
+    links[0].open = True
+    links[0].cut()  # the link has dropped answers for which the engine still waits
