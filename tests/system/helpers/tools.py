@@ -1,4 +1,4 @@
-"""Vault and Helm, which Debian lacks: `tests/services` gets them from conda-forge if it can."""
+"""Vault, Helm and Docker Compose, which `tests/services` gets from conda-forge if it can."""
 
 from __future__ import annotations
 
