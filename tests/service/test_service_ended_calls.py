@@ -7,8 +7,10 @@ traceback or a reference cycle would for a while.
 from __future__ import annotations
 
 import asyncio
+import gc
 import os
 import sqlite3
+import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager
 
@@ -20,6 +22,7 @@ from sqlalchemy.exc import OperationalError, PendingRollbackError
 from sqlalchemy.orm import sessionmaker
 
 from ciphermq import Requeue, Service
+from ciphermq.service.calls import leaked_locks
 from ciphermq.service.orm import call_locks
 from support.queues.services import count_of
 from support.sql.databases import django_connection
@@ -252,6 +255,74 @@ def test_a_session_that_a_handler_passes_on_can_commit_and_a_dropped_one_causes_
         handle(service, broker, 1)
     handle(service, broker, 2)
     assert run(file, "SELECT number FROM copies") == [1]
+
+
+@pytest.fixture
+def idle_collector():
+    """Python collects no garbage by itself, as in a worker that only waits."""
+    gc.disable()
+    yield
+    gc.enable()
+
+
+@pytest.mark.usefixtures("idle_collector")
+@pytest.mark.parametrize("stack", [Sessions], indirect=True)
+@pytest.mark.parametrize(
+    ("holder", "ending"),
+    [
+        ("own connection", "return"),
+        ("own connection", "raise"),
+        ("async session", "return"),
+        ("async session", "raise"),
+        ("async session", "timeout"),
+        ("driver's cursor", "raise"),
+    ],
+)
+def test_a_lock_in_a_handlers_variables_ends_with_its_call(
+    holder, ending, stack, service, file, broker, monkeypatch
+):
+    """The service doesn't know these objects, and only the handler's variables refer to them."""
+    monkeypatch.setattr(leaked_locks, "_STALL", 0.2)
+    locked = threading.Event()
+
+    def own_connection(job: dict, message):
+        db = sqlite3.connect(file, timeout=20)
+        db.execute("INSERT INTO copies VALUES (1)")
+        locked.set()
+        end_call(ending, message)
+
+    async def async_session(job: dict, message):
+        db = stack.connect()
+        stack.execute(db, "INSERT INTO copies VALUES (1)")
+        locked.set()
+        if ending == "timeout":
+            await asyncio.Event().wait()
+        end_call(ending, message)
+
+    def drivers_cursor(job: dict, db, message):
+        cursor = db.connection().connection.cursor()
+        for _ in cursor.execute(QUERY):
+            locked.set()
+            end_call(ending, message)
+
+    function, options = {
+        "own connection": (own_connection, {"transaction": False}),
+        "async session": (async_session, {"transaction": False}),
+        "driver's cursor": (drivers_cursor, {}),
+    }[holder]
+    if ending == "timeout":
+        options["timeout"] = 0.3
+    service.handler(senders="billing", backoff=lambda _: 600, **options)(function)
+    broker.run(service, database=stack.database)
+    send(service, {})
+    until(locked.is_set)
+    run(file, "INSERT INTO copies VALUES (0)")
+    assert run(file, "SELECT number FROM copies") == [0]
+    if ending == "return":
+        broker.wait_until_idle()
+    elif ending == "raise":
+        with pytest.raises(ValueError, match="a bad row"):
+            broker.wait_until_idle()
 
 
 @pytest.mark.parametrize("ending", ["commit", "rollback"])
