@@ -1,5 +1,5 @@
 apiVersion: v2
 name: ciphermq
-description: A CipherMQ broker with its volume. See docs/operations/containers.md#run-the-broker-in-kubernetes.
+description: A CipherMQ broker with its volume. See docs/operations/kubernetes.md.
 type: application
 version: 0.1.0

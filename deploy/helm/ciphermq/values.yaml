@@ -14,8 +14,11 @@ secretName: ciphermq-server
 config: {}
 # Further variables of the broker, such as a password from a Secret.
 env: []
+# true runs the broker's pod without the broker, for a restore or a repair of its data.
+maintenance: false
 
 storage:
+  # For an existing volume, see docs/operations/kubernetes.md#enlarge-the-volume.
   size: 10Gi
   # Empty: the cluster's default. It must honour fdatasync, as block storage does.
   className: ""
@@ -40,7 +43,8 @@ uid: 7443
 nodeSelector: {}
 tolerations: []
 
-# Workloads to copy. Each secretName is a Secret made of `ciphermq identity mount`.
+# Workloads to copy. Each secretName is a Secret made of `ciphermq identity mount`. Only
+# rotatingClient can use an identity whose keys rotate, as they do after `init --production`.
 examples:
   client:
     enabled: false

@@ -2,35 +2,24 @@
 
 from __future__ import annotations
 
-import json
-import re
-import subprocess
-import tempfile
-import time
 import tomllib
-from collections.abc import Iterator, Mapping
-from contextlib import ExitStack, suppress
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-import httpx
 import pytest
 
 import ciphermq
-from ciphermq.cli.main import run
 from ciphermq.server.settings import load_server_settings
-from ciphermq.testing.processes import CommandProcess, free_port
-from support.machine.mounts import project, secret_of
-from support.queues.deployment import Deployment, make_deployment
+from support.machine.mounts import secret_of
+from support.queues.deployment import make_deployment
 from support.rabbit.rabbitmq import blue
-from support.user import pages
-from system.helpers.tools import tool
+from system.deploy.chart import CHART, Manifests, Node, empty_node, helm, render
 
 pytestmark = pytest.mark.extended
 
 __all__ = ["blue"]
 
-CHART = Path(__file__).resolve().parents[3] / "deploy/helm/ciphermq"
 EVERYTHING = {
     "examples": {name: {"enabled": True} for name in ("client", "rotatingClient", "sealingProxy")},
     "metrics": {"serviceMonitor": True},
@@ -44,37 +33,6 @@ EVERYTHING = {
     },
 }
 SERVER_FILES = ("server.crt", "server.key", "ca.crt", "crl.pem", "at-rest.key")
-PROGRAMS = {"ciphermq": "ciphermq", "ciphermq-proxy": "ciphermq.proxy.main"}
-
-Manifests = Mapping[tuple[str, str], Any]
-
-
-def helm(*words: object, values: object = None) -> subprocess.CompletedProcess[str]:
-    """Run Helm, without the user's own settings and clusters."""
-    with tempfile.TemporaryDirectory() as home:
-        return subprocess.run(
-            [tool("helm"), *map(str, words), "--values", "-"],
-            input=json.dumps(values or {}),
-            env={"HOME": home},
-            capture_output=True,
-            text=True,
-            check=False,
-        )
-
-
-def render(values: object) -> Manifests:
-    """The chart's objects by kind and name. A second chart turns their YAML into JSON."""
-    done = helm("template", "queue", CHART, "--namespace", "shop", values=values)
-    assert done.returncode == 0, done.stderr
-    with tempfile.TemporaryDirectory() as name:
-        Path(name, "Chart.yaml").write_text("{apiVersion: v2, name: json, version: 1.0.0}")
-        Path(name, "templates").mkdir()
-        Path(name, "templates/all.yaml").write_text(
-            "{{ range .Values.texts }}\n---\n{{ fromYaml . | toJson }}\n{{ end }}"
-        )
-        done = helm("template", name, values={"texts": done.stdout.split("---\n")[1:]})
-    objects = [json.loads(line) for line in done.stdout.splitlines() if line.startswith("{")]
-    return {(each["kind"], each["metadata"]["name"]): each for each in objects}
 
 
 @pytest.fixture(scope="module")
@@ -82,78 +40,11 @@ def manifests() -> Manifests:
     return render(EVERYTHING)
 
 
-class Node:
-    """Runs containers' commands. Their paths are below `top`, and their ports on loopback."""
-
-    def __init__(self, top: Path, manifests: Manifests, stack: ExitStack) -> None:
-        self._top, self._manifests, self._stack = top, manifests, stack
-        self.vhost = "/"
-        self.ports = {port: free_port() for port in (5672, 5673, 7443, 7480, 7481)}
-        self.deployment: Deployment = make_deployment(
-            top, ["shop", "billing"], port=self.ports[7443]
-        )
-        server = self.deployment.server_dir
-        self._secrets = {
-            "ciphermq-server": {name: (server / name).read_bytes() for name in SERVER_FILES},
-            "shop-identity": secret_of(self.deployment.identity("shop")),
-            "billing-identity": secret_of(self.deployment.identity("billing")),
-        }
-
-    def start(self, kind: str, name: str) -> CommandProcess:
-        """Start a workload's first container, and wait until its probes succeed."""
-        pod = self._manifests[kind, name]["spec"]["template"]["spec"]
-        containers = [*pod.get("initContainers", []), *pod["containers"]]
-        container = next(each for each in containers if each["command"][0] in PROGRAMS)
-        root = self._top / container["name"]
-
-        def local(text: str) -> str:
-            text = text.replace("0.0.0.0", "127.0.0.1").replace("queue.shop.svc", "localhost")
-            text = text.replace('host = "rabbitmq"', 'host = "127.0.0.1"')
-            text = text.replace('vhost = "/"', f'vhost = "{self.vhost}"')
-            text = re.sub(r"\b(567[23]|7443|748[01])\b", lambda m: str(self.ports[int(m[0])]), text)
-            return re.sub(r"/(etc|var/lib|run)/ciphermq", lambda m: f"{root}{m[0]}", text)
-
-        volumes = {each["name"]: each for each in pod["volumes"]}
-        for mount in container["volumeMounts"]:
-            path, volume = Path(f"{root}{mount['mountPath']}"), volumes.get(mount["name"], {})
-            if secret := volume.get("secret"):
-                project(path, self._secrets[secret["secretName"]], secret["defaultMode"])
-            elif config := volume.get("configMap"):
-                data = self._manifests["ConfigMap", config["name"]]["data"]
-                project(path, {key: local(text).encode() for key, text in data.items()}, 0o644)
-            else:
-                path.mkdir(parents=True, exist_ok=True)
-                path.chmod(0o2777)
-        program, *words = map(local, container["command"])
-        process = CommandProcess(
-            name,
-            words,
-            log=root / "log",
-            environment={each["name"]: local(each["value"]) for each in container["env"]}
-            | {"CIPHERMQ_HTTP__ADDRESS": local("0.0.0.0:7480")},
-            module=PROGRAMS[program],
-        )
-        self._stack.callback(process.stop)
-        ports = {each["name"]: each["containerPort"] for each in container.get("ports", ())}
-        for probe in (value["httpGet"] for key, value in container.items() if "Probe" in key):
-            self.get(process, ports[probe["port"]], probe["path"])
-        return process
-
-    def get(self, process: CommandProcess, port: int, path: str) -> str:
-        deadline = time.monotonic() + 120
-        while process.running and time.monotonic() < deadline:
-            with suppress(httpx.HTTPError):
-                url = f"http://127.0.0.1:{self.ports[port]}{path}"
-                return httpx.get(url, trust_env=False).raise_for_status().text
-            time.sleep(0.1)
-        pytest.fail(process.output)
-
-
 @pytest.fixture
 def node(manifests: Manifests) -> Iterator[Node]:
-    # A short path, for the proxy's control socket.
-    with tempfile.TemporaryDirectory() as top, ExitStack() as stack:
-        yield Node(Path(top), manifests, stack)
+    with empty_node() as node:
+        node.manifests = manifests
+        yield node
 
 
 @pytest.mark.parametrize("values", [{}, EVERYTHING], ids=["default", "everything"])
@@ -185,7 +76,12 @@ def test_pods_are_restricted_and_services_lead_to_the_broker(manifests: Manifest
     for pod in (each["spec"] for each in pods.values()):
         assert pod["securityContext"]["runAsNonRoot"]
         assert pod["securityContext"]["fsGroup"] == pod["securityContext"]["runAsGroup"]
-        ours = [*pod.get("initContainers", []), *pod["containers"]][0]
+        assert pod["securityContext"]["seccompProfile"] == {"type": "RuntimeDefault"}
+        containers = [*pod.get("initContainers", []), *pod["containers"]]
+        for container in containers:
+            assert container["securityContext"]["allowPrivilegeEscalation"] is False
+            assert container["securityContext"]["capabilities"] == {"drop": ["ALL"]}
+        ours = containers[0]
         assert ours["securityContext"]["readOnlyRootFilesystem"]
         assert not any("subPath" in mount for mount in ours["volumeMounts"])
     broker = pods["StatefulSet", "queue"]
@@ -219,43 +115,30 @@ def test_the_chart_fits_a_clusters_own_rules(uid):
     assert {"name": "CIPHERMQ_SERVER__ADDRESS", "value": "[::]:7443"} in pod["containers"][0]["env"]
 
 
-def copy_rotating_keys(node):
-    """Follow the guide, with a directory in place of the pod's volume."""
-    top, home = node._top, ["--home", str(node.deployment.home)]
-    assert run(["keys", "schedule", "--all", *home]) == 0
-    mount = [f"{top}/billing/identity", "--state", f"{top}/billing/state"]
-    assert run(["identity", "mount", "billing", *mount, *home]) == 0
-    node._secrets["billing-identity"] = {
-        each.name: each.read_bytes() for each in Path(mount[0]).iterdir()
-    }
-    (volume := top / "client/var/lib/ciphermq").mkdir(parents=True)
-    guide = pages.section("operations/containers", "A client with rotating keys")
-    pack, unpack = re.search(r"\$ (tar .*) \| kubectl .* -- (.*)", guide).groups()
-    subprocess.run(f"{pack} | (cd {volume} && {unpack})", shell=True, cwd=top, check=True)
-
-
-@pytest.mark.parametrize("rotates", [False, True])
-async def test_the_broker_and_the_client_run_from_their_manifests(node: Node, rotates) -> None:
-    workload = ("Deployment", "queue-client")
-    if rotates:
-        workload = ("StatefulSet", "queue-rotating-client")
-        copy_rotating_keys(node)
-    broker = node.start("StatefulSet", "queue")
-    client = node.start(*workload)
-    while "ciphermq_consumers 1" not in node.get(client, 7480, "/metrics"):
-        time.sleep(0.1)
-    async with ciphermq.connect(identity=node.deployment.identity("shop")) as shop:
-        await shop.sender("billing").send("from a mount")
-    client.wait_for("from a mount")
-    assert "ERROR" not in broker.output + client.output
+@pytest.mark.parametrize(
+    "values",
+    [
+        {"config": {"storage": {"directory": "/var/lib/ciphermq/own"}}},
+        {"env": [{"name": "CIPHERMQ_STORAGE__DIRECTORY", "value": "/var/lib/ciphermq/own"}]},
+    ],
+    ids=["config", "env"],
+)
+def test_a_data_directory_from_the_values_stays_in_use(values: object) -> None:
+    (broker,) = render(values)["StatefulSet", "queue"]["spec"]["template"]["spec"]["containers"]
+    found = [each["value"] for each in broker["env"] if each["name"].endswith("__DIRECTORY")]
+    assert found == ["/var/lib/ciphermq/own"]
 
 
 @pytest.mark.needs("proxy")
 async def test_the_sidecar_seals_for_the_key_that_the_broker_has(node: Node, blue: Any) -> None:
     import aiormq
 
+    deployment = make_deployment(node.top, ["shop", "billing"], port=node.ports[7443])
+    server = {name: (deployment.server_dir / name).read_bytes() for name in SERVER_FILES}
+    node.add_secret("ciphermq-server", server)
+    node.add_secret("shop-identity", secret_of(deployment.identity("shop")))
     node.start("StatefulSet", "queue")
-    async with ciphermq.connect(identity=node.deployment.identity("billing")) as billing:
+    async with ciphermq.connect(identity=deployment.identity("billing")) as billing:
         await billing.register_key()
     with blue.vhost() as vhost:
         node.ports[5672], node.vhost = blue.port, vhost.name
@@ -270,7 +153,7 @@ async def test_the_sidecar_seals_for_the_key_that_the_broker_has(node: Node, blu
             stored = await reading.basic_get("orders", no_ack=True)
     assert len(stored.body) > 100
     assert b"anvils" not in stored.body
-    (pins,) = node.deployment.home.parent.glob("proxy/var/lib/ciphermq/shop-*/trust.json")
+    (pins,) = node.top.glob("queue-sealing-proxy/var/lib/ciphermq/shop-*/trust.json")
     assert "billing" in pins.read_text()
 
 

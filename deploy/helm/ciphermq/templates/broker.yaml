@@ -30,17 +30,37 @@ spec:
       containers:
         - name: broker
           {{- include "ciphermq.container" . | nindent 10 }}
+          {{- if .Values.maintenance }}
+          command: [sh, -c, "trap 'exit 0' TERM; while sleep 1; do :; done"]
+          {{- else }}
           command: [ciphermq, server, --config, /etc/ciphermq/config/config.toml]
+          {{- end }}
+          workingDir: /var/lib/ciphermq
           env:
             - {name: XDG_STATE_HOME, value: /var/lib/ciphermq/state}
             # The image's value of this variable would override the configuration.
             - {name: CIPHERMQ_SERVER__ADDRESS, value: {{ dig "server" "address" "0.0.0.0:7443" .Values.config | quote }}}
+            {{- /* A server-side apply refuses a variable that is listed twice. */}}
+            {{- $given := dict }}
+            {{- range .Values.env }}
+            {{- $_ := set $given (upper .name) true }}
+            {{- end }}
+            {{- if not $given.CIPHERMQ_HOME }}
+            # Commands such as `ciphermq health` read server/config.toml in this directory.
+            - {name: CIPHERMQ_HOME, value: /etc/ciphermq}
+            {{- end }}
+            {{- if not $given.CIPHERMQ_STORAGE__DIRECTORY }}
+            # Without this variable, `ciphermq restore` would put the data beside the restored
+            # config.toml, which this broker doesn't read.
+            - {name: CIPHERMQ_STORAGE__DIRECTORY, value: {{ dig "storage" "directory" "/var/lib/ciphermq/data" .Values.config | quote }}}
+            {{- end }}
             {{- with .Values.env }}
             {{- toYaml . | nindent 12 }}
             {{- end }}
           ports:
             - {name: cmq, containerPort: 7443}
             - {name: http, containerPort: 7480}
+          {{- if not .Values.maintenance }}
           # Recovering a long journal must not count as a hang: allow half an hour.
           startupProbe:
             httpGet: {path: /health/live, port: http}
@@ -54,10 +74,12 @@ spec:
           readinessProbe:
             httpGet: {path: /health/ready, port: http}
             timeoutSeconds: 5
+          {{- end }}
           resources: {{ toJson .Values.resources }}
           # No subPath: Kubernetes doesn't update such files.
           volumeMounts:
             - {name: config, mountPath: /etc/ciphermq/config, readOnly: true}
+            - {name: config, mountPath: /etc/ciphermq/server, readOnly: true}
             - {name: secret, mountPath: /etc/ciphermq/secret, readOnly: true}
             - {name: data, mountPath: /var/lib/ciphermq}
             - {name: scratch, mountPath: /tmp}

@@ -492,7 +492,8 @@ def check_place(directory: IdentityDirectory) -> None:
         raise IdentityError(
             f"{target} has no sealing keys. With [rotation] they are only there, so "
             f"{STATE_VARIABLE} must name a volume that lasts: put the identity's {files.SEALING}/ "
-            "there, or that of another copy"
+            "there, or that of another copy. Without such a volume, give up forward secrecy: run "
+            "`ciphermq keys schedule --off` on the original identity, and mount it again"
         )
 
 

@@ -1,7 +1,7 @@
 {{- with .Values.examples.client }}
 {{- if .enabled }}
 # A receiver that prints its messages. A program that calls `ciphermq.connect()` needs the same
-# variables and volumes.
+# variables and volumes. The identity's keys must not rotate: see `ciphermq keys schedule --off`.
 apiVersion: apps/v1
 kind: Deployment
 metadata:

@@ -59,6 +59,9 @@ spec:
       containers:
         - name: application
           image: {{ quote .applicationImage }}
+          securityContext:
+            allowPrivilegeEscalation: false
+            capabilities: {drop: [ALL]}
           env:
             - {name: AMQP_HOST, value: "127.0.0.1"}
             - {name: AMQP_PORT, value: "5673"}
