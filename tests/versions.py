@@ -29,7 +29,7 @@ INTERRUPTED = 2  # pytest's status after Ctrl-C
 NEWEST = 14
 PARALLEL = ("--numprocesses", "auto", "--dist", "worksteal")
 LINTERS = ("import-linter", "mypy", "ruff")
-PEERS = ("pgqueuer",)  # it needs a newer uvloop than the lowest
+PEERS = ("huey", "pgqueuer")  # only benchmarks use them, and PGQueuer needs a newer uvloop
 # Applications bring these themselves, so only the extra `dev` names their lowest versions.
 FRAMEWORKS = (
     "alembic",
