@@ -16,7 +16,7 @@ import pytest
 
 from ciphermq.cli.main import run
 from ciphermq.cluster.catalog.topology import PostgresTopology
-from ciphermq.cluster.engine import RabbitEngine, declarations, monitor, notices
+from ciphermq.cluster.engine import RabbitEngine, declarations, monitor, notices, replicas
 from ciphermq.cluster.engine.management import configured_api
 from ciphermq.cluster.engine.policies import (
     PolicyHazard,
@@ -229,6 +229,20 @@ def test_config_check_reports_harmful_policies_or_why_it_could_not_look(
     assert "AMQP" in capsys.readouterr().err
     configure(monkeypatch, engine={"management_urls": ""})
     assert check() == (False, [], 0)
+
+
+async def test_the_servers_user_can_count_nodes_and_replicas(
+    vhost: Vhost, engine_keys: dict[str, str]
+) -> None:
+    quorum = {"durable": True, "arguments": {"x-queue-type": "quorum"}}
+    vhost.node.api("PUT", f"queues/{vhost.quoted}/q", quorum)
+    api = configured_api(EngineSection.model_validate(engine_keys))
+    assert api is not None
+    (listed,) = await api.read_without_statistics("vhosts", replicas._VirtualHost, of_vhost=False)
+    (queue,) = await api.read_without_statistics("queues", replicas._ReplicatedQueue)
+    (node,) = queue.members
+    assert (queue.type, listed.cluster_state) == ("quorum", {node: "running"})
+    assert await replicas.read_missing_replicas(api) is None
 
 
 @asynccontextmanager
