@@ -14,6 +14,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Final
 
+from bench.shop_ends import ON_SQLITE
 from bench.shops import Shop
 
 _IDLE: Final = 2.0
@@ -37,7 +38,7 @@ def count(shop: Shop, messages: int) -> dict[str, float]:
     with (shop.servers.postgres.directory / "server.log").open() as log:
         time.sleep(_WINDOW)
         log.read()
-        time.sleep(0 if shop.system == "sqlite" else _IDLE)
+        time.sleep(0 if shop.system in ON_SQLITE else _IDLE)
         polls = set(filter(_POLL.match, _ENTRY.findall(log.read())))
         for _ in range(messages):
             before = _commits(shop)
@@ -48,7 +49,7 @@ def count(shop: Shop, messages: int) -> dict[str, float]:
             polled = sum(each in polls for each in statements)
             found.append((_commits(shop) - before, len(statements) - polled, polled))
     commits, trips, polled = map(min, zip(*found, strict=True))
-    if shop.system == "sqlite":
+    if shop.system in ON_SQLITE:
         return {"commits": commits}
     return {"commits": commits, "round_trips": trips, "polls": polled}
 
@@ -63,7 +64,7 @@ def idle_statements(shop: Shop, seconds: float) -> float:
 
 
 def _commits(shop: Shop) -> int:
-    if shop.system == "sqlite":  # `iChange` in the header of the WAL's index
+    if shop.system in ON_SQLITE:  # `iChange` in the header of the WAL's index
         headers = (path.read_bytes() for path in shop.folder.glob("*.db-shm"))
         return sum(int.from_bytes(each[8:12], sys.byteorder) for each in headers)
     return int(shop.db.execute("SELECT txid_snapshot_xmax(txid_current_snapshot())").fetchone()[0])

@@ -1,4 +1,4 @@
-"""The processes of `bench.shops`: a sender and a worker, with `Service` and with PGQueuer."""
+"""The processes of `bench.shops`: a sender and a worker, with `Service` and with its peers."""
 
 from __future__ import annotations
 
@@ -24,13 +24,22 @@ from ciphermq._common.threads import in_daemon_thread
 PAYLOAD: Final = 200
 PEER: Final = "pgqueuer"
 PEER_IN_TRANSACTION: Final = "pgqueuer_tx"
-PEERS: Final = (PEER_IN_TRANSACTION, PEER)
+PGQUEUERS: Final = (PEER_IN_TRANSACTION, PEER)
+HUEY: Final = "huey"
+PEERS: Final = (HUEY, *PGQUEUERS)
+ON_SQLITE: Final = ("sqlite", HUEY)
 BUSY_SENDERS: Final = 16
 MESSAGES_A_ROW: Final = 10
 """Messages in each of the Outbox's rows, in a backlog that `fill` makes."""
 _MESSAGES_A_COMMIT: Final = 500
 _ORDER: Final = "INSERT INTO orders (id) VALUES ({})"
 _INVOICE: Final = "INSERT INTO invoices (id) VALUES ({})"
+_SQLITE_INVOICE: Final = "INSERT INTO invoices VALUES (?, ?)"
+_SQLITE_ORDERS: Final = "CREATE TABLE orders (id INTEGER PRIMARY KEY)"
+_SQLITE_INVOICES: Final = "CREATE TABLE invoices (id INTEGER PRIMARY KEY, at REAL)"
+_HUEY_POLL: Final = 0.05
+"""Seconds between the polls of Huey's idle worker, as for a relay. By default, Huey's pauses grow
+to ten seconds."""
 
 
 class Party(NamedTuple):
@@ -138,6 +147,12 @@ class _ServiceEnd(_End):
         )
         self._threads = self._stack.enter_context(ThreadPoolExecutor(BUSY_SENDERS))
 
+    async def create_files(self) -> None:
+        """Let the services create their SQLite files, because they choose the page size."""
+        for service, table in ((self._shop, _SQLITE_ORDERS), (self._billing, _SQLITE_INVOICES)):
+            with service.transaction() as db:
+                db.execute(table)
+
     async def start_sender(self) -> None:
         await self._start(self._shop)
 
@@ -151,7 +166,7 @@ class _ServiceEnd(_End):
             self._calls += 1
 
         def sqlite(order: bytes, db: Any) -> None:
-            db.execute("INSERT INTO invoices VALUES (?, ?)", [int(order), time.time()])
+            db.execute(_SQLITE_INVOICE, [int(order), time.time()])
             self._calls += 1
 
         handlers: dict[str, Any] = {"plain": plain, "async": awaiting, "sqlite": sqlite}
@@ -299,11 +314,80 @@ class _PeerEnd(_End):
             return time.time()
 
 
+class _HueyEnd(_End):
+    """Huey on a SQLite file of its own, which it syncs at each commit. It stores no results."""
+
+    def _open(self, file: str) -> sqlite3.Connection:
+        db = sqlite3.connect(file, timeout=60, check_same_thread=False)
+        self._stack.enter_context(closing(db))
+        db.execute("PRAGMA journal_mode = WAL")
+        db.execute("PRAGMA synchronous = FULL")
+        return db
+
+    def _open_queue(self) -> None:
+        from huey import SqliteHuey  # no other benchmark needs it
+
+        def bill(payload: bytes) -> None:
+            with self._db:
+                self._db.execute(_SQLITE_INVOICE, [int(payload), time.time()])
+            self._calls += 1
+
+        file = Path(self._sender.database).with_stem(HUEY)
+        self._huey = SqliteHuey(filename=str(file), fsync=True, results=False, timeout=60)
+        self._stack.callback(self._huey.storage.close)
+        self._bill = self._huey.task()(bill)
+
+    async def create_files(self) -> None:
+        """Create the application's two SQLite files."""
+        self._open(self._sender.database).execute(_SQLITE_ORDERS)
+        self._open(self._worker.database).execute(_SQLITE_INVOICES)
+
+    async def start_sender(self) -> None:
+        self._db = self._open(self._sender.database)
+        self._open_queue()
+        self._threads = self._stack.enter_context(ThreadPoolExecutor(BUSY_SENDERS))
+
+    async def start_worker(self, settings: dict[str, int]) -> None:
+        del settings  # Huey has no batches
+        self._db = self._open(self._worker.database)
+        self._open_queue()
+        consumer = self._huey.create_consumer(initial_delay=_HUEY_POLL, max_delay=_HUEY_POLL)
+        ((_, thread),) = consumer.worker_threads
+        thread.start()  # `consumer.start()` would add a scheduler, and take this process's signals
+        self._stack.callback(thread.join)
+        self._stack.callback(consumer.stop_flag.set)
+
+    def _commit(self, db: sqlite3.Connection, orders: range) -> float:
+        db.execute(_ORDER.format("?"), [orders[0]])
+        before = time.time()
+        db.commit()
+        for order in orders:  # Huey can't join the application's transaction
+            self._bill(_payload(order))
+        return before
+
+    async def commit(self, orders: range, keys: int = 0) -> float:
+        return await asyncio.to_thread(self._commit, self._db, orders)
+
+    async def produce(self, orders: range) -> None:
+        singles = _slices(orders, 1)
+        await asyncio.to_thread(lambda: [self._commit(self._db, each) for each in singles])
+
+    async def _connect_own(self) -> Any:
+        return self._open(self._sender.database)
+
+    async def _commit_on(self, db: Any, order: int) -> float:
+        loop = asyncio.get_running_loop()
+        return await loop.run_in_executor(self._threads, self._commit, db, range(order, order + 1))
+
+
+_ENDS: Final[dict[str, type[_End]]] = {HUEY: _HueyEnd, **dict.fromkeys(PGQUEUERS, _PeerEnd)}
+
+
 def serve(pipe: Connection, system: str, sender: Party, worker: Party) -> None:
     """Perform the commands from `pipe`. After ``stop``, the process begins anew."""
 
     async def main() -> None:
-        end, command = (_PeerEnd if system in PEERS else _ServiceEnd)(system, sender, worker), ""
+        end, command = _ENDS.get(system, _ServiceEnd)(system, sender, worker), ""
         while command != "stop":
             command, *arguments = await in_daemon_thread(pipe.recv)
             pipe.send(await getattr(end, command)(*arguments))

@@ -14,13 +14,14 @@ from urllib.parse import quote
 
 from bench import queue, shop_ends, v1
 from bench.postgres import PASSWORD, USER, Postgres
-from bench.shop_ends import PEER, PEER_IN_TRANSACTION, PEERS, Party
+from bench.shop_ends import HUEY, ON_SQLITE, PEER, PEER_IN_TRANSACTION, PEERS, Party
 from ciphermq.testing.processes import TemporaryDeployment, free_port
 
 SYSTEMS: Final = {
     "plain": "Service on PostgreSQL, with plain functions and psycopg",
     "async": "Service on PostgreSQL, with async functions and asyncpg",
     "sqlite": "Service with a SQLite file on each side",
+    HUEY: "a job queue in SQLite with fsync=True, without encryption or a shared transaction",
     PEER_IN_TRANSACTION: "PGQueuer with a transaction in its handler, as a Service has",
     PEER: "a job queue in one PostgreSQL, without encryption; a job may take effect twice",
 }
@@ -34,10 +35,6 @@ _TABLES: Final = """
         id bigint PRIMARY KEY, at float8 DEFAULT date_part('epoch', clock_timestamp())
     )
 """
-_SQLITE_TABLES: Final = {
-    "shop": "CREATE TABLE orders (id INTEGER PRIMARY KEY)",
-    "billing": "CREATE TABLE invoices (id INTEGER PRIMARY KEY, at REAL)",
-}
 
 
 class Servers(NamedTuple):
@@ -72,7 +69,7 @@ class Shop:
     def _party(self, side: str) -> Party:
         name = f"{side}-{self.system}"
         database = f"{self.servers.url(self.system)}?options=-csearch_path%3D{side}"
-        if self.system == "sqlite":
+        if self.system in ON_SQLITE:
             database = str(self.folder / f"{side}.db")
         return Party(name, self.servers.stage.deployment.identity(name), database)
 
@@ -88,13 +85,10 @@ class Shop:
     def measurement(self) -> Iterator[None]:
         """Begin with new tables. In the end, check that each order has its invoice, and stop."""
         self._orders = 0
-        if self.system == "sqlite":
+        if self.system in ON_SQLITE:
             shutil.rmtree(self.folder, ignore_errors=True)
             self.folder.mkdir()
-            for side, table in _SQLITE_TABLES.items():
-                # A service would switch the file itself, and warn about backups in each round.
-                self._rows(side, "PRAGMA journal_mode = WAL")
-                self._rows(side, table)
+            self["sender"].ask("create_files")
         else:
             self.db.execute(_TABLES)
         yield
@@ -130,7 +124,7 @@ class Shop:
 
     def analyse(self) -> None:
         """Tell PostgreSQL's planner of the backlog, as autovacuum would within a minute."""
-        if self.system != "sqlite":
+        if self.system not in ON_SQLITE:
             self.db.execute(f"ANALYZE {self._waiting}")
 
     def wait_until_settled(self) -> None:
@@ -140,10 +134,13 @@ class Shop:
 
     @property
     def _waiting(self) -> str:
+        if self.system == HUEY:
+            return "task"
         return "pgqueuer" if self.system in PEERS else "ciphermq_outbox_waiting"
 
     def _wait_for_none(self, what: str, rows: str) -> None:
-        self._wait(what, lambda: self._rows("shop", f"SELECT count(*) FROM {rows}")[0][0])
+        side = HUEY if self.system == HUEY else "shop"
+        self._wait(what, lambda: self._rows(side, f"SELECT count(*) FROM {rows}")[0][0])
 
     def _wait(self, what: str, remaining: Callable[[], int]) -> None:
         before, since = 0, time.monotonic()
@@ -155,9 +152,9 @@ class Shop:
             time.sleep(0.1)
 
     def _rows(self, side: str, query: str) -> list[Any]:
-        if self.system != "sqlite":
+        if self.system not in ON_SQLITE:
             return list(self.db.execute(query, prepare=False))
-        with closing(sqlite3.connect(self._party(side).database, timeout=_STALLED)) as db:
+        with closing(sqlite3.connect(self.folder / f"{side}.db", timeout=_STALLED)) as db:
             return db.execute(query).fetchall()
 
 

@@ -1,9 +1,9 @@
-"""A `Service` on PostgreSQL and on SQLite, beside PGQueuer.
+"""A `Service` on PostgreSQL and on SQLite, beside PGQueuer and Huey.
 
 A sender commits orders, and one worker process inserts an invoice for each. The databases sync each
 commit, receipts are on, and all processes share two cores. PGQueuer has two columns: its handler
-runs the INSERT in a transaction (pgqueuer_tx), or alone. --systems selects the columns, and --parts
-the rows:
+runs the INSERT in a transaction (pgqueuer_tx), or alone. Huey is the peer on SQLite. It has no
+batches, and polls as often as a relay. --systems selects the columns, and --parts the rows:
 
 tuning    finds the fastest settings of each PGQueuer for a backlog, which the other parts then use
 backlog   a 500th of --messages wait at the broker when the worker starts; for PGQueuer a 200th
@@ -39,7 +39,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from bench import drivers, machine, shop_counts, shops
-from bench.shop_ends import BUSY_SENDERS, MESSAGES_A_ROW, PAYLOAD, PEER, PEERS
+from bench.shop_ends import BUSY_SENDERS, MESSAGES_A_ROW, ON_SQLITE, PAYLOAD, PEER, PEERS, PGQUEUERS
 from bench.shops import SYSTEMS, Shop
 
 BATCH: Final = 64
@@ -123,7 +123,7 @@ class _Comparison:
     def __init__(self, systems: Sequence[Shop], rounds: int) -> None:
         self._shops, self._rounds = systems, rounds
         self.rows: dict[str, dict[str, float]] = defaultdict(dict)
-        peers = [shop.system for shop in systems if shop.system in PEERS]
+        peers = [shop.system for shop in systems if shop.system in PGQUEUERS]
         untuned = {name: values[0] for name, values in _PEER_SETTINGS.items()}
         self.peer_settings = dict.fromkeys(peers, untuned)
         self.tried: dict[str, list[tuple[dict[str, int], float]]] = {peer: [] for peer in peers}
@@ -217,7 +217,7 @@ class _Comparison:
             with shop_counts.logging_statements(shop), self._running(shop):
                 for row, value in shop_counts.count(shop, self._rounds + 1).items():
                     self.rows[row][shop.system] = value
-            if shop.system not in ("sqlite", *PEERS):
+            if shop.system not in (*ON_SQLITE, *PEERS):
                 self.rows["idle_statements"][shop.system] = _idle_statements(shop, 4 * self._rounds)
 
     @contextmanager
@@ -283,11 +283,13 @@ def measure(directory: Path, options: argparse.Namespace) -> dict[str, Any]:
     with shops.opened(directory, options.systems) as (servers, systems):
         run = _Comparison(systems, options.rounds)
         for shop in systems:
-            if shop.system in PEERS and "tuning" in parts:
+            if shop.system in PGQUEUERS and "tuning" in parts:
                 run.tune(shop, size(200))
         rates: dict[str, Callable[[Shop], float]] = {
-            # The peer fetches its first batches before the time starts, so it needs several.
-            "backlog": lambda shop: run.backlog(shop, size(200 if shop.system in PEERS else 500)),
+            # PGQueuer fetches its first batches before the time starts, so it needs several.
+            "backlog": lambda shop: run.backlog(
+                shop, size(200 if shop.system in PGQUEUERS else 500)
+            ),
             "batch": partial(run.backlog, count=size(200), batch=BATCH),
             "stream": partial(run.stream, count=size(4000)),
             "crowd": partial(run.crowd, count=size(4000)),
