@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+import re
 import socket
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
 
+from ciphermq.cli import quick_health
 from ciphermq.cli.main import run
-from ciphermq.server.settings.values import Address
+from ciphermq.server.settings.values import DEFAULT_HTTP_PORT, Address
 from ciphermq.testing.processes import free_port
 from cli.stored import run_json
 from support.queues.background import background_broker
@@ -81,3 +85,43 @@ def test_a_malformed_silent_or_missing_address_is_reported(
     status, said = run_json(capsys, "health")
     assert status == 2
     assert "http.address" in said["message"]
+
+
+def test_the_usual_check_imports_neither_the_parser_nor_the_settings(
+    deployment: Deployment, capsys: Capture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with running(deployment) as broker:
+        monkeypatch.setenv("CIPHERMQ_SERVER__ADDRESS", f"127.0.0.1:{broker.port}")
+        command = [sys.executable, "-X", "importtime", "-m", "ciphermq", "health"]
+        done = subprocess.run(command, capture_output=True, text=True, check=True)
+        assert run(["health"]) == 0
+    assert done.stdout == capsys.readouterr().out
+    assert not re.search(r"\b(typer|pydantic|asyncio|cryptography)\b", done.stderr)
+
+
+def test_the_shortcut_succeeds_only_where_the_whole_command_does(
+    deployment: Deployment, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def verdicts(**variables: str) -> tuple[bool, bool]:
+        with monkeypatch.context() as patch:
+            for name, value in variables.items():
+                patch.setenv(name, value)
+            return quick_health.ready_url() is not None, run(["health"]) == 0
+
+    assert f"127.0.0.1:{DEFAULT_HTTP_PORT}" == quick_health._DEFAULT_HTTP_ADDRESS
+    assert verdicts() == (False, False)
+    with running(deployment) as broker:
+        monkeypatch.setenv("CIPHERMQ_SERVER__ADDRESS", f"127.0.0.1:{broker.port}")
+        assert verdicts() == (True, True)
+        assert verdicts(CIPHERMQ_SERVER__ADDRESS="127.0.0.1:7") == (False, False)
+        assert verdicts(CIPHERMQ_HTTP__ADDRESS="") == (False, False)
+        assert verdicts(ciphermq_http__address="") == (False, False)
+        assert verdicts(CIPHERMQ_HOME=str(deployment.home / "typo")) == (False, False)
+
+        # In the image, `ciphermq dev` ignores the wildcard address.
+        assert verdicts(CIPHERMQ_SERVER__ADDRESS="0.0.0.0:7443") == (False, False)
+        (deployment.home / "dev.lock").touch()
+        assert verdicts(CIPHERMQ_SERVER__ADDRESS="0.0.0.0:7443") == (True, True)
+
+        broker.server._serving = False
+        assert verdicts() == (False, False)

@@ -1,16 +1,18 @@
 """``ciphermq health``: check whether a broker or proxy serves clients.
 
-The command is for containers and scripts that have no key.
+The command is for containers and scripts that have no key. `ciphermq.cli.quick_health` answers the
+usual case before this module is imported.
 """
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Annotated, Final
+from typing import TYPE_CHECKING, Annotated
 from urllib.parse import urlsplit
 
 import typer
 
 from ciphermq.cli.broker.server import ConfigOption
+from ciphermq.cli.common import container
 from ciphermq.cli.common.options import HomeOption, JsonOption, home_directory
 from ciphermq.cli.common.output import print_json
 from ciphermq.cli.common.values import DurationParser
@@ -20,8 +22,6 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from ciphermq.server.settings.values import Address
-
-_LOOPBACK_FOR_WILDCARD: Final = {"0.0.0.0": "127.0.0.1", "::": "::1"}  # noqa: S104  (to connect to, not to listen on)
 
 
 def health(
@@ -86,8 +86,9 @@ def _configured_addresses(path: Path) -> tuple[str, Address | None]:
             f"{path}: the health check needs the broker's HTTP port, but http.address is off or "
             "has port 0. Set a fixed port there, or give the address with --url"
         )
-    where = Address(_LOOPBACK_FOR_WILDCARD.get(address.host, address.host), address.port)
-    return f"http://{where}", broker if broker.port else None
+    where = Address(container.LOOPBACK_FOR_WILDCARD.get(address.host, address.host), address.port)
+    is_known = broker.port and not container.is_for_development(path)
+    return f"http://{where}", broker if is_known else None
 
 
 def _ask(url: str, what: str, timeout: float, expected: Address | None) -> tuple[int, str]:

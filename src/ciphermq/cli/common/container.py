@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from pathlib import Path
 from typing import Final
 
 ADDRESS_VARIABLE: Final = "CIPHERMQ_SERVER__ADDRESS"
@@ -18,3 +19,11 @@ def listens_everywhere() -> bool:
     """Return whether the environment makes a broker listen on every interface."""
     host, _, _ = os.environ.get(ADDRESS_VARIABLE, "").strip().rpartition(":")
     return host.strip("[]") in LOOPBACK_FOR_WILDCARD
+
+
+def is_for_development(config: Path) -> bool:
+    """Return whether the broker of `config` may be ignoring the environment's address.
+
+    ``ciphermq dev`` keeps its broker on loopback, even where the image says otherwise.
+    """
+    return listens_everywhere() and (config.absolute().parent.parent / DEV_LOCK).exists()
