@@ -28,6 +28,7 @@ from pamqp.constants import FRAME_BODY, FRAME_END, FRAME_END_CHAR, FRAME_HEADER,
 from pamqp.exceptions import PAMQPException
 from pamqp.header import ContentHeader
 
+from ciphermq.cluster.engine.aiormq_log import QuietConnection
 from ciphermq.errors import ResourceLimit
 from ciphermq.server.engine.interface import Sealed
 
@@ -180,7 +181,7 @@ class _Opener(TransportFactory):
         return await self._connection.open_socket(url.host, url.port, self._tls)
 
 
-class NodeConnection(Connection):
+class NodeConnection(QuietConnection):
     """An aiormq connection with direct socket access, whose write buffer never blocks callers.
 
     When aiormq loses a connection, callers that wait for buffer space would wait for ever. So the
