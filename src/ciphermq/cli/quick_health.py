@@ -53,7 +53,7 @@ def _address(values: dict[str, object], section: str) -> str:
     keys = values.get(section, {})
     if not isinstance(keys, dict) or not all(name.islower() for name in (*values, *keys)):
         raise ValueError(section)
-    address = os.environ.get(variable, keys.get("address"))
+    address: object = os.environ[variable] if variable in os.environ else keys.get("address")
     if address is None:
         return ""
     if not isinstance(address, str) or not address:
