@@ -111,7 +111,11 @@ def test_every_locked_package_has_a_hash() -> None:
 
 def test_no_machine_of_ours_is_named() -> None:
     # A path of somebody's machine helps nobody else, and says more than it should.
-    assert lines_with(r"(?<![\w.])/(root|home/\w+|Users/\w+)/|/tmp/\w", list(tree())) == []
+    assert lines_with(r"(?<![\w.])/(root|home/\w+|Users/\w+)/", list(tree())) == []
+    # These files describe containers with read-only roots, which have no other place for scratch.
+    containers = (ROOT / "examples/compose", ROOT / "docs/operations/kubernetes.md")
+    others = [path for path in tree() if not any(map(path.is_relative_to, containers))]
+    assert lines_with(r"/tmp/\w", others) == []
 
 
 def test_the_error_tree_is_drawn_as_it_is() -> None:
