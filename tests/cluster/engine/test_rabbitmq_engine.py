@@ -582,7 +582,7 @@ async def test_the_publisher_fails_over_from_a_node_that_confirms_nothing(
             await found.declare_queue(QueueSpec("q"))
             found._writing._next = 0
             await publish(found, batch())
-            assert proxy.connections == 1
+            assert found._writing.node == nodes[0]
             proxy.answers = False
             await publish(found, batch())
 

@@ -65,7 +65,7 @@ async def engine(
     monkeypatch: pytest.MonkeyPatch,
 ) -> AsyncIterator[RabbitEngine]:
     """An engine that has all its connections at the first link."""
-    monkeypatch.setattr(node_check, "_INTERVAL", 0.5)
+    monkeypatch.setattr(node_check, "_INTERVAL", 1.0)
     monkeypatch.setattr(connections.random, "randrange", lambda _: 0)
     monkeypatch.setattr(connections, "_HEAD_START", 60.0)
     nodes = tuple(("127.0.0.1", link.port) for link in links)
@@ -92,6 +92,20 @@ async def test_all_connections_leave_the_node_even_while_a_job_waits_for_its_ret
     await engine.declare_queue(QueueSpec("other"))
     used = {each.node[1] for each in (engine._reading, engine._writing, *engine._pool.in_use())}
     assert used == {links[1].port}
+
+
+async def test_a_server_starts_although_its_first_node_has_no_majority(
+    engine: RabbitEngine,
+    vhost: Vhost,
+    topology: PostgresTopology,
+    links: tuple[Link, Link],
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    await engine.stop()
+    monkeypatch.setattr(node_check, "_INTERVAL", 5.0)  # a loaded machine must pass this one check
+    links[0].has_majority = False
+    async with running(vhost, topology, nodes=engine._options.nodes) as started:
+        assert started._reading.node[1] == links[1].port
 
 
 @pytest.mark.parametrize("outage", ["no majority anywhere", "no further logins"])

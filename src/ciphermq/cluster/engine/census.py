@@ -16,6 +16,7 @@ from __future__ import annotations
 
 import asyncio
 import secrets
+import time
 from contextlib import suppress
 from typing import Any, Final
 
@@ -26,6 +27,7 @@ from ciphermq.cluster.engine import messages
 from ciphermq.cluster.engine.connections import FAILURES, ClusterConnection, close_channel
 from ciphermq.cluster.engine.consumers import start_consumer
 from ciphermq.cluster.engine.declarations import EXPIRED
+from ciphermq.cluster.engine.node_connection import READ_TIMEOUT
 from ciphermq.cluster.engine.publisher import ConfirmedPublisher
 from ciphermq.errors import Refused
 
@@ -50,6 +52,8 @@ class ServerCensus:
         self._connection = connection
         self._publisher = publisher
         self._counting = asyncio.Lock()
+        self._recent: dict[tuple[int, int], float] = {}
+        """When each pair of RabbitMQ's count and a census's result was last found."""
 
     async def count(self, most: int) -> int | None:
         """Return the number of live consumers, or None if the census was disturbed.
@@ -58,8 +62,19 @@ class ServerCensus:
         """
         async with self._counting:
             with suppress(Refused, *FAILURES):
-                return await self._count(_ROTATIONS * (most + 1))
+                return self._highest(most, await self._count(_ROTATIONS * (most + 1)))
         return None
+
+    def _highest(self, most: int, live: int) -> int:
+        """Record a result, and return the highest recent one for the same count of consumers.
+
+        Repeated censuses fill the prefetch of a frozen server, which then seems to be lost. So a
+        consumer that was alive stays so until RabbitMQ's heartbeats would have ended it.
+        """
+        now = time.monotonic()
+        self._recent = {key: at for key, at in self._recent.items() if now - at < READ_TIMEOUT}
+        self._recent[most, live] = now
+        return max(found for counted, found in self._recent if counted == most)
 
     async def _count(self, total: int) -> int | None:
         name = secrets.token_hex(8)

@@ -100,8 +100,12 @@ class ConditionalDeletion:
 
     async def _require_unused(self, name: str) -> None:
         consumers = (await self._declarations.exact_counts(name)).consumers
-        if consumers and not await self._lost.are_all_lost(name):
-            raise _in_use(name, consumers)
+        if consumers:
+            if not await self._lost.are_all_lost(name):
+                raise _in_use(name, consumers)
+            # Asking the servers takes seconds, in which a client may have started to consume.
+            if (started := (await self._declarations.exact_counts(name)).consumers - consumers) > 0:
+                raise _in_use(name, started)
         # Check again that no client of this server consumes the queue. This server has stopped
         # reading the queue for the deletion, so RabbitMQ's count would miss a client that has
         # started to consume here meanwhile.

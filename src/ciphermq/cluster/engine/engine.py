@@ -175,6 +175,7 @@ class RabbitEngine:
         self._broker.state.deliveries.begin(self._clock())
         try:
             await self._reading.open()
+            await node_check.before_start()
             await self._shared.start()
             await self._check_moved_back()
             await self._notices.start()
@@ -405,7 +406,7 @@ class RabbitEngine:
     def _build_roll_calls(self) -> LostConsumers:
         census = ServerCensus(self._reading, self._publisher)
         self._roll_call = RollCall(
-            self._notices, self._declarations, census, self._tasks, self._manager.consumers_here
+            self._notices, self._declarations, census, self._tasks, self._readers
         )
         return LostConsumers(self._roll_call, self._declarations, self._readers)
 

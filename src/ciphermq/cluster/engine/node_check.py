@@ -18,8 +18,8 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import Sequence
-from contextlib import suppress
+from collections.abc import AsyncIterator, Sequence
+from contextlib import asynccontextmanager, suppress
 from typing import Final
 
 import msgspec
@@ -47,6 +47,8 @@ different times, so one failure proves nothing.
 _COOL_DOWN: Final = 15.0
 """Seconds after a failed check for which new connections prefer other nodes."""
 
+_Results = dict[HostPort, bool | None]
+
 _log = get_logger("engine")
 
 
@@ -64,23 +66,42 @@ class NodeCheck:
         """How many checks each node has failed, while another node passed, since it last passed."""
         self._declaring = asyncio.Lock()
 
+    async def before_start(self) -> None:
+        """Leave the nodes that fail a single check, because a declaration would hang there."""
+        async with self._connections() as connections:
+            for node in _failed(await self._check_all(connections)):
+                self._leave(node)
+
     async def watch(self) -> None:
         """Check the nodes until cancelled. Return at once if there is no other node to go to."""
-        connections = {
-            node: ClusterConnection(msgspec.structs.replace(self._options, nodes=(node,)), "check")
-            for node in self._options.nodes
-        }
+        async with self._connections() as connections:
+            loop = asyncio.get_running_loop()
+            while connections:
+                began = loop.time()
+                self._judge(await self._check_all(connections))
+                await asyncio.sleep(began + _INTERVAL - loop.time())
+
+    @asynccontextmanager
+    async def _connections(self) -> AsyncIterator[list[ClusterConnection]]:
+        """Yield a connection for each node, or no connection if there is only one node."""
+        nodes = set(self._options.nodes)
+        connections = [
+            ClusterConnection(msgspec.structs.replace(self._options, nodes=(node,)), "check")
+            for node in nodes
+            if len(nodes) > 1
+        ]
         try:
-            while len(connections) > 1:
-                checks = asyncio.gather(*map(self._check, connections.values()))
-                passed, _ = await asyncio.gather(checks, asyncio.sleep(_INTERVAL))
-                self._judge(dict(zip(connections, passed, strict=True)))
+            yield connections
         finally:
             try:
-                await asyncio.gather(*(each.close() for each in connections.values()))
+                await asyncio.gather(*(each.close() for each in connections))
             finally:  # a node that is stuck doesn't confirm the closing
-                for each in connections.values():
+                for each in connections:
                     each.leave()
+
+    async def _check_all(self, connections: list[ClusterConnection]) -> _Results:
+        passed = await asyncio.gather(*map(self._check, connections))
+        return dict(zip((each.node for each in connections), passed, strict=True))
 
     async def _check(self, connection: ClusterConnection) -> bool | None:
         """Return whether a node reaches the majority, or None if the node can't be asked."""
@@ -111,25 +132,27 @@ class NodeCheck:
             with suppress(Refused):
                 await Declarations(connection).queue(QueueSpec(CHECK))
 
-    def _judge(self, results: dict[HostPort, bool | None]) -> None:
-        if not any(results.values()):
-            return
+    def _judge(self, results: _Results) -> None:
         for node, passed in results.items():
-            if passed:
-                if self._failures.pop(node, 0) >= _MAX_FAILURES:
-                    _log.info("a RabbitMQ node is back in its cluster", node=format_address(node))
-            elif passed is not None:
-                self._failures[node] += 1
-                if self._failures[node] == _MAX_FAILURES:
-                    _log.warning(
-                        "a RabbitMQ node is cut off from most of its cluster: using other nodes",
-                        node=format_address(node),
-                    )
-                if self._failures[node] >= _MAX_FAILURES:
-                    self._leave(node)
+            if passed and self._failures.pop(node, 0) >= _MAX_FAILURES:
+                _log.info("a RabbitMQ node is back in its cluster", node=format_address(node))
+        for node in _failed(results):
+            self._failures[node] += 1
+            if self._failures[node] == _MAX_FAILURES:
+                _log.warning(
+                    "a RabbitMQ node is cut off from most of its cluster: using other nodes",
+                    node=format_address(node),
+                )
+            if self._failures[node] >= _MAX_FAILURES:
+                self._leave(node)
 
     def _leave(self, node: HostPort) -> None:
         self._pool.avoid(node, _COOL_DOWN)
         for connection in (*self._others, *self._pool):
             if connection.node == node:
                 connection.leave()
+
+
+def _failed(results: _Results) -> list[HostPort]:
+    """Return the nodes that have failed a check which another node has passed."""
+    return [node for node, passed in results.items() if passed is False and any(results.values())]

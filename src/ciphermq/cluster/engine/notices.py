@@ -49,6 +49,11 @@ client's name and the message's id follow."""
 CHANGES: Final = "ciphermq.changes"
 """The fanout exchange through which the servers broadcast notices to each other."""
 _RETRY_DELAY: Final = 0.5
+_REPEAT_DELAY: Final = 15.0
+"""Seconds after which a refused notice of a change in the catalog is sent once more. The refusal
+usually comes from a lost node's queue, and means nothing. But our own node may be the one that is
+cut off, and the other servers have then missed the notice. By this time we have left such a node.
+"""
 _CHECK_INTERVAL: Final = 5.0
 """Seconds between two checks that the exchange for notices, this server's queue for them, and the
 binding between the two still exist.
@@ -172,13 +177,17 @@ class ServerNotices:
         task.add_done_callback(self._sending.discard)
         return task
 
-    async def _send(self, notice: str, *, after: float = 0.0) -> None:
+    async def _send(self, notice: str, *, after: float = 0.0, is_repetition: bool = False) -> None:
         if after:
             await asyncio.sleep(after)
         self._sent += 1
         properties = Basic.Properties(message_id=f"notice.{self._sent}")
         with suppress(Refused):
-            await self._publisher.offer(notice.encode(), properties, exchange=CHANGES, key="")
+            if await self._publisher.offer(notice.encode(), properties, exchange=CHANGES, key=""):
+                return
+            is_change = notice in (EVERYTHING, EXCHANGES) or notice.startswith((QUEUE, GROUP))
+            if is_change and not is_repetition:
+                self._start(self._send(notice, after=_REPEAT_DELAY, is_repetition=True))
 
     async def stop(self) -> None:
         """Stop listening."""

@@ -25,6 +25,7 @@ from ciphermq._common.decoding import UNDECODABLE
 from ciphermq.cluster.engine.census import ServerCensus
 from ciphermq.cluster.engine.declarations import EXPIRED, Declarations
 from ciphermq.cluster.engine.notices import ServerNotices
+from ciphermq.cluster.engine.reader import QueueReaders
 from ciphermq.cluster.engine.tasks import EngineTasks
 from ciphermq.errors import Refused
 
@@ -60,6 +61,8 @@ class _RollAnswer(msgspec.Struct, frozen=True):
     server: str
     consumers: int
     values: dict[str, int]
+    full: int = 0
+    """How many of the consumers have a full prefetch, so that a census doesn't find them."""
 
 
 class _Census(NamedTuple):
@@ -78,7 +81,7 @@ class RollResult(NamedTuple):
     answers: list[dict[str, int]]
     complete: bool
     lost: bool = False
-    """Whether RabbitMQ was found to count consumers of a lost node."""
+    """Whether the answers are complete only because some consumers belong to a lost node."""
 
 
 class RollCall:
@@ -93,7 +96,7 @@ class RollCall:
         declarations: Declarations,
         census: ServerCensus,
         tasks: EngineTasks,
-        consumers_here: Callable[[str], int],
+        readers: QueueReaders,
     ) -> None:
         self._notices = notices
         self._declarations = declarations
@@ -101,7 +104,7 @@ class RollCall:
         self._last_census: _Census | None = None
         self._answered: deque[str] = deque(maxlen=_REMEMBERED_QUESTIONS)
         self._tasks = tasks
-        self._consumers_here = consumers_here
+        self._readers = readers
         self._open: dict[str, asyncio.Queue[_RollAnswer]] = {}
         self.server = secrets.token_hex(8)
         """This server's random name in notices. It changes at each start."""
@@ -141,15 +144,19 @@ class RollCall:
                     # nothing, because RabbitMQ also reports 0 if the queue's leader is slow.
                     _, counted = await self._declarations.counts(EXPIRED)
                     answered = sum(each.consumers for each in answers.values())
-                    if exact and counted > answered and loop.time() >= census_at:
+                    since = began if exact else began - _CENSUS_TTL
+                    is_due = exact and counted > answered and loop.time() >= census_at
+                    if is_due and self._live(counted, since) is None:
                         await asyncio.wait(
                             [self._tasks.start(self._take_census(counted))],
                             timeout=deadline - loop.time(),
                         )
                         # Two servers' censuses disturb each other, so retry at a random time.
                         census_at = loop.time() + random.uniform(0, _CENSUS_DELAY)  # noqa: S311
-                    live = self._live(counted, since=began if exact else began - _CENSUS_TTL)
-                    complete, lost = 0 < live <= answered, live < counted
+                    complete = 0 < counted <= answered
+                    if not complete and (live := self._live(counted, since)) is not None:
+                        full = sum(each.full for each in answers.values())
+                        complete = lost = 0 < live <= answered - full
         finally:
             repeating.cancel()
             del self._open[question.id], self._open[repetition.id]
@@ -163,12 +170,12 @@ class RollCall:
         if (live := await self._census.count(counted)) is not None:
             self._last_census = _Census(began, counted, live)
 
-    def _live(self, counted: int, since: float) -> int:
-        """Return how many of the `counted` consumers are alive: all, unless a census says fewer."""
+    def _live(self, counted: int, since: float) -> int | None:
+        """Return how many of the `counted` consumers are alive, or None without a recent census."""
         census = self._last_census
         if census is not None and census.at >= since and census.counted == counted:
             return census.live
-        return counted
+        return None
 
     def on_notice(self, notice: str) -> None:
         """Handle a question or an answer; ignore other notices."""
@@ -185,6 +192,9 @@ class RollCall:
                 if answer.id in self._open:
                     self._open[answer.id].put_nowait(answer)
 
+    def _consumers(self) -> int:
+        return sum(reader.consumers for reader in self._readers.of(EXPIRED))
+
     async def _answer(self, question: RollQuestion) -> None:
         with suppress(Refused, TimeoutError):
             async with asyncio.timeout(_ANSWER_TIMEOUT):
@@ -192,8 +202,10 @@ class RollCall:
                 # servers have answered. If this server has just started or reconnected, it may not
                 # consume that queue yet. Wait until it does, so that our answer includes our
                 # consumer.
-                while not self._consumers_here(EXPIRED):  # noqa: ASYNC110  (there is no event)
+                while not self._consumers():  # noqa: ASYNC110  (there is no event)
                     await asyncio.sleep(_RECOUNT_INTERVAL)
             values = await self.subjects[question.subject](question)
-            answer = _RollAnswer(question.id, self.server, self._consumers_here(EXPIRED), values)
+            readers = self._readers.of(EXPIRED)
+            full = sum(each.consumers for each in readers if not each.has_free_prefetch)
+            answer = _RollAnswer(question.id, self.server, self._consumers(), values, full)
             self._notices.send(_ANSWER + msgspec.json.encode(answer).decode())

@@ -149,7 +149,7 @@ async def check_alone(options: ClusterOptions, database: DatabaseSection) -> boo
     """
     async with _cluster(options, database) as cluster:
         await cluster.start()
-        if (servers := await cluster.servers()) > 1:
+        if await cluster.servers() > 1 and (servers := await cluster.live_servers()) > 1:
             raise PreconditionFailed(
                 f"{servers} servers use the cluster: stop all but this machine's, or they would "
                 "take messages that are to move"

@@ -77,23 +77,30 @@ class ClusterQueues:
         await asyncio.gather(self._marking.close(), self._connection.close())
 
     async def servers(self) -> int:
-        """Return how many servers of the cluster are running.
+        """Return how many servers of the cluster are running at most.
 
-        Every server consumes the queue `EXPIRED`, so this counts that queue's consumers, without
-        those of a lost node.
+        Every server consumes the queue `EXPIRED`, so this counts that queue's consumers. They
+        include a lost node's consumers, until `live_servers` has found no server.
         """
         try:
             counted = (await self._declarations.exact_counts(EXPIRED)).consumers
         except NotFound:
             return 0
-        # Without servers, expired batches pile up in the queue, and would disturb a further census.
-        # So rely on the last one until the count changes.
-        if counted in (0, self._lost_consumers):
-            self._lost_consumers = counted
+        self._lost_consumers = min(self._lost_consumers, counted)
+        return counted - self._lost_consumers
+
+    async def live_servers(self) -> int:
+        """Return `servers` without a lost node's consumers, as far as a census can tell.
+
+        A census publishes to the queue `EXPIRED`, so take one only if `servers` stays too high.
+        """
+        if not (servers := await self.servers()):
             return 0
+        counted = servers + self._lost_consumers
         live = await self._census.count(counted)
-        self._lost_consumers = counted if live == 0 else 0
-        return counted if live is None else live
+        if live == 0:
+            self._lost_consumers = counted
+        return servers if live is None else live
 
     async def batches(self, queues: Iterable[str]) -> dict[str, int]:
         """Return how many batches wait in each of `queues` that exists.

@@ -105,8 +105,10 @@ class MoveToJournal:
     async def _require_alone(self) -> None:
         loop = asyncio.get_running_loop()
         deadline = loop.time() + _DISCONNECT_TIMEOUT
-        while servers := await self._source.servers():
+        while await self._source.servers():
             if loop.time() > deadline:
+                if not (servers := await self._source.live_servers()):
+                    return
                 raise PreconditionFailed(
                     f"{servers} other servers use the cluster: stop them first, or they would "
                     "take messages that are to move"
