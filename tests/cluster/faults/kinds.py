@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import random
+import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager
 from typing import Final, NamedTuple
@@ -20,6 +21,9 @@ from cluster.faults.stage import DISK_ALARM, Stage
 from support.machine.network import PrivateNetwork
 
 Fault = Callable[[Stage, random.Random], AbstractContextManager[str]]
+
+_DRAIN: Final = 2.0
+"""Seconds in which receivers get the messages that the servers had prefetched before a fault."""
 
 
 class Kind(NamedTuple):
@@ -39,6 +43,18 @@ def _one_node_killed(stage: Stage, rng: random.Random) -> Iterator[str]:
     node = rng.choice(stage.nodes)
     node.kill()
     yield f"node {node.name} is killed"
+    node.start()
+
+
+@contextmanager
+def _node_stays_down(stage: Stage, _: random.Random) -> Iterator[str]:
+    """RabbitMQ goes on counting the node's consumers, and Khepri keeps its exclusive queues."""
+    node = stage.node_of_receiver()
+    stage.kill_during_inspection(node)
+    time.sleep(_DRAIN)
+    stage.wait_for_messages()
+    seconds = stage.operate()
+    yield f"node {node.name} stays down, and an operator's commands take {seconds:.1f} s"
     node.start()
 
 
@@ -120,6 +136,21 @@ def _node_cut_off_from_nodes(stage: Stage, rng: random.Random) -> Iterator[str]:
     name, network = rng.choice(NODES), _network(stage)
     network.cut([name], set(NODES) - {name})
     yield f"node {name} is cut off from the other nodes, but not from the servers"
+    network.mend()
+
+
+@contextmanager
+def _node_stays_partitioned(stage: Stage, _: random.Random) -> Iterator[str]:
+    """With Khepri, the node keeps the servers' connections open, and delivers nothing on them."""
+    name, network = stage.node_of_receiver().name, _network(stage)
+    network.cut([name], set(NODES) - {name})
+    time.sleep(_DRAIN)
+    stage.wait_for_messages()
+    seconds = stage.operate()
+    yield (
+        f"node {name}, which delivers to a receiver, stays cut off from the other nodes, and an "
+        f"operator's commands take {seconds:.1f} s"
+    )
     network.mend()
 
 
@@ -224,6 +255,7 @@ def _batch_removed(stage: Stage, rng: random.Random) -> Iterator[str]:
 
 KINDS: Final[Mapping[str, Kind]] = {
     "node-killed": Kind(_one_node_killed, 1, isolated=False),
+    "node-stays-down": Kind(_node_stays_down, 1, isolated=False, lasts=(0, 0)),
     "leader-killed": Kind(_leader_killed, 2, isolated=False),
     "two-nodes-killed": Kind(_two_nodes_killed, 1, isolated=False),
     "server-killed": Kind(_one_server_killed, 3, isolated=False),
@@ -235,6 +267,7 @@ KINDS: Final[Mapping[str, Kind]] = {
     "node-cut-off": Kind(_node_cut_off, 6, isolated=True),
     "node-cut-off-for-long": Kind(_node_cut_off, 1, isolated=True, lasts=(20, 30)),
     "node-cut-off-from-nodes": Kind(_node_cut_off_from_nodes, 6, isolated=True),
+    "node-stays-partitioned": Kind(_node_stays_partitioned, 1, isolated=True, lasts=(0, 0)),
     "two-nodes-cut-apart": Kind(_two_nodes_cut_apart, 6, isolated=True),
     "two-nodes-cut-apart-for-long": Kind(_two_nodes_cut_apart, 1, isolated=True, lasts=(20, 30)),
     "all-nodes-cut-apart": Kind(_all_nodes_cut_apart, 3, isolated=True),

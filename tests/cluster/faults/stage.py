@@ -6,8 +6,10 @@ are on a small disk of their own.
 
 from __future__ import annotations
 
+import asyncio
 import json
 import os
+import re
 import subprocess
 import time
 from collections.abc import Sequence
@@ -18,8 +20,10 @@ from typing import Final, NamedTuple
 
 from ciphermq.cluster.demo.cluster import NODES, SERVERS, LocalCluster, server_name
 from ciphermq.cluster.demo.traffic import Traffic
-from ciphermq.errors import Unfinished, WaitTimeout
-from ciphermq.testing.rabbitmq import RabbitNode
+from ciphermq.cluster.engine.connections import ClusterConnection, ClusterOptions
+from ciphermq.cluster.engine.scan_locks import lock_name
+from ciphermq.errors import Refused, Unfinished, WaitTimeout
+from ciphermq.testing.rabbitmq import USER, RabbitNode
 from cluster.faults.disks import SmallDisk
 from support.machine.network import PrivateNetwork
 
@@ -40,10 +44,14 @@ _PAIRS: Final = (("alice", "bob", 1), ("carol", "dave", 8))
 """Sender, receiver, and how many messages may be unconfirmed."""
 _BETWEEN: Final = 20
 """Messages that each receiver gets between two faults."""
+_DELIVERY: Final = re.compile(r"^batch \w+ at ([\d.]+): delivered by <(.+?)>", re.MULTILINE)
+"""Matches the line that `recording` logs for a delivery, with its time and node."""
+_INSPECTED: Final = "inspected"
+"""A queue without traffic, on which an operator works."""
 
 
 class NoRecovery(Unfinished):
-    """No restart makes a node whole again: a full disk can damage a replica for good."""
+    """The cluster doesn't work again. For example, a full disk can damage a replica for good."""
 
 
 class StageOptions(NamedTuple):
@@ -112,6 +120,54 @@ class Stage:
             queue.get("leader") for queue in queues if not queue["name"].startswith("ciphermq")
         }
         return [node for node in self.nodes if node.erlang_name in names]
+
+    def node_of_receiver(self) -> RabbitNode:
+        """Return the node that has made the latest delivery.
+
+        This reads the servers' logs, because RabbitMQ's statistics are unreliable after partitions.
+        """
+        _, address = max(
+            (float(at), address)
+            for log in self._directory.glob("stage/*.log")
+            for at, address in _DELIVERY.findall(log.read_text(errors="replace"))
+        )
+        return next(node for node in self.nodes if f"{node.place.address}:{node.port}" == address)
+
+    def kill_during_inspection(self, node: RabbitNode) -> None:
+        """Kill a node at which a queue is locked and consumed, as when a server inspects it."""
+
+        async def inspect_and_kill() -> None:
+            async with self.cluster.client("admin") as admin:
+                await admin.declare_queue(_INSPECTED)
+            address = node.place.address, node.port
+            options = ClusterOptions((address,), user=USER, password=node.password)
+            connection = ClusterConnection(options, "inspection")
+            channel = await connection.channel()
+            await channel.queue_declare(lock_name(_INSPECTED, 0), exclusive=True)
+            await channel.basic_consume(_INSPECTED, asyncio.Queue[object]().put)
+            node.kill()
+            await connection.close()
+
+        asyncio.run(inspect_and_kill())
+
+    def operate(self) -> float:
+        """Pause, resume, inspect, purge and delete a queue; return how many seconds that took."""
+
+        async def operate() -> None:
+            async with self.cluster.client("admin") as admin:
+                await admin.declare_queue(_INSPECTED)
+                await admin.pause_queue(_INSPECTED)
+                await admin.resume_queue(_INSPECTED)
+                await admin.peek(_INSPECTED)
+                await admin.purge(_INSPECTED)
+                await admin.delete_queue(_INSPECTED, if_unused=True)
+
+        began = time.monotonic()
+        try:
+            asyncio.run(operate())
+        except (Refused, WaitTimeout) as error:
+            raise NoRecovery(f"an operator's command has failed: {error}") from error
+        return time.monotonic() - began
 
     def end_replicas(self, node: RabbitNode) -> None:
         """End the node's replicas of all queues, and nothing else of it."""
