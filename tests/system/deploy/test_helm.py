@@ -120,13 +120,14 @@ def test_the_chart_fits_a_clusters_own_rules(uid):
     [
         {"config": {"storage": {"directory": "/var/lib/ciphermq/own"}}},
         {"env": [{"name": "CIPHERMQ_STORAGE__DIRECTORY", "value": "/var/lib/ciphermq/own"}]},
+        {"env": [{"name": "CIPHERMQ_STORAGE", "value": '{"directory": "/var/lib/ciphermq/own"}'}]},
     ],
-    ids=["config", "env"],
+    ids=["config", "env", "json"],
 )
 def test_a_data_directory_from_the_values_stays_in_use(values: object) -> None:
     (broker,) = render(values)["StatefulSet", "queue"]["spec"]["template"]["spec"]["containers"]
-    found = [each["value"] for each in broker["env"] if each["name"].endswith("__DIRECTORY")]
-    assert found == ["/var/lib/ciphermq/own"]
+    (found,) = [each["value"] for each in broker["env"] if "STORAGE" in each["name"]]
+    assert "/var/lib/ciphermq/own" in found
 
 
 @pytest.mark.needs("proxy")

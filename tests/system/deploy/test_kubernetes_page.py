@@ -160,6 +160,9 @@ def test_a_backup_is_restored_after_the_broker_has_started_on_an_empty_volume(
     # The Secret's files now differ from those in the backup.
     machine.follow("Renew the certificates")
     node.stop("queue")
+    # A backup that fails must keep the previous one, which only its owner may read.
+    machine.run(*pages.commands(PAGE, "Back up the broker"), succeeds=False)
+    assert machine.run("stat --format %a queue.tar") == "600\n"
     shutil.rmtree(volume)
     node.start(*BROKER)
 

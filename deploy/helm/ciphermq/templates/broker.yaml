@@ -49,7 +49,8 @@ spec:
             # Commands such as `ciphermq health` read server/config.toml in this directory.
             - {name: CIPHERMQ_HOME, value: /etc/ciphermq}
             {{- end }}
-            {{- if not $given.CIPHERMQ_STORAGE__DIRECTORY }}
+            {{- /* CIPHERMQ_STORAGE holds the section as JSON, and may name another directory. */}}
+            {{- if not (or $given.CIPHERMQ_STORAGE__DIRECTORY $given.CIPHERMQ_STORAGE) }}
             # Without this variable, `ciphermq restore` would put the data beside the restored
             # config.toml, which this broker doesn't read.
             - {name: CIPHERMQ_STORAGE__DIRECTORY, value: {{ dig "storage" "directory" "/var/lib/ciphermq/data" .Values.config | quote }}}
