@@ -233,6 +233,15 @@ async def test_a_batch_does_not_wait_long_for_one_that_nobody_has(
     assert reader.is_recovering()
 
 
+async def test_a_reader_waits_as_long_as_rabbitmq_takes_to_notice_a_partition(
+    engine: RabbitEngine,
+) -> None:
+    # Erlang notices a silent node within 1.25 times `net_ticktime`, which is 60 s by default.
+    noticed_by = asyncio.get_running_loop().time() + 1.25 * 60
+    _, reader = await lose_channel(engine, 10)
+    assert reader._recovering_until > noticed_by + intake._REORDER_TIMEOUT
+
+
 async def test_a_gap_that_closes_just_at_the_timeout_leaves_the_next_one_watched(
     engine: RabbitEngine, monkeypatch: pytest.MonkeyPatch
 ) -> None:

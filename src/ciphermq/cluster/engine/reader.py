@@ -66,8 +66,11 @@ node.
 _CHANNEL_POLL_INTERVAL: Final = 0.05
 _CHANNEL_POLLS: Final = 20
 """How many times to check whether RabbitMQ has requeued the previous channel's messages."""
-_RECOVERY_PERIOD: Final = 60.0
-"""For how many seconds after a channel's loss RabbitMQ may still count the channel's consumers."""
+_RECOVERY_PERIOD: Final = 90.0
+"""For how many seconds after a channel's loss RabbitMQ may still keep the channel's messages. A
+server leaves a partitioned node within seconds, but with the default `net_ticktime` the other nodes
+take up to 75 seconds to notice the partition.
+"""
 _REQUEUE_POLL_INTERVAL: Final = 0.005
 _REQUEUE_POLLS: Final = 20
 """How many times to check whether requeued messages are back in the queue. The wait is bounded
