@@ -10,9 +10,10 @@ import pytest
 from sqlalchemy import create_engine, text
 from sqlalchemy.orm import sessionmaker
 
-from ciphermq import Service
+from ciphermq import Receipts, Service
 from ciphermq.errors import InboxError, StoreError
 from ciphermq.service import runner
+from ciphermq.service.sqlite.file_database import SqliteFileDatabase
 from ciphermq.testing.services import ServiceThread, wait_while
 from support.queues.services import Order, place
 from support.sql.databases import django_connection
@@ -131,3 +132,15 @@ def test_a_transaction_of_the_application_is_refused(billing, file):
     delete(file)
     with pytest.raises(StoreError, match="deleted"):
         place(billing.service, 1, to="shop")
+
+
+def test_a_failed_call_leaves_a_restored_file_alone(file, broker):
+    """A connection to the restored file would copy the former file's write-ahead log into it."""
+    database = SqliteFileDatabase(file, lambda: broker.identity("billing"), Receipts(), ())
+    database.open()
+    restored = file.read_bytes()
+    (backup := file.with_name("backup")).write_bytes(restored)
+    with database.inbox():  # creates the Inbox's tables, which stay in the log
+        backup.rename(file)
+        database.free_locks_of(ValueError("the handler has failed"))
+    assert file.read_bytes() == restored
