@@ -113,8 +113,15 @@ async def test_a_node_is_kept_unless_it_fails_where_another_passes(
     engine: RabbitEngine, links: tuple[Link, Link], outage: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     connection = await engine._reading.open()
-    check, rounds = node_check.NodeCheck._judge, []
-    monkeypatch.setattr(node_check.NodeCheck, "_judge", lambda *args: rounds.append(check(*args)))
+    judge, rounds = node_check.NodeCheck._judge, []
+
+    def note(check: node_check.NodeCheck, results: node_check._Results) -> None:
+        if not rounds:  # on a loaded machine, a link may have failed checks before the outage
+            check._failures.clear()
+        rounds.append(results)
+        judge(check, results)
+
+    monkeypatch.setattr(node_check.NodeCheck, "_judge", note)
     links[0].has_majority = False
     if outage == "no further logins":
         links[0].open = False

@@ -6,7 +6,8 @@ PostgreSQL is down, and the lock ends with the connection that holds the scan's 
 
 With Khepri, a lost node's exclusive queues remain until that node is back, and nobody can delete
 them. Such a queue differs from a live lock in that it refuses messages. All servers then use the
-lock with the next number instead.
+lock with the next number instead. That lock can still be held when the node returns and frees the
+former one, so a new holder waits for the holders of higher numbers.
 """
 
 from __future__ import annotations
@@ -33,6 +34,10 @@ _ARGUMENTS: Final[dict[str, Any]] = {"x-queue-type": "classic", "x-expires": 600
 _TIMEOUT: Final = 20.0
 """The most seconds that a request waits for other requests' scans of the same queue."""
 _RETRY_DELAY: Final = 0.2
+_TEST_TIMEOUT: Final = 1.0
+"""Seconds to find out whether a higher lock is held. An alarm blocks that test, and an operator
+must be able to purge a queue then.
+"""
 
 
 class ScanLocks:
@@ -54,19 +59,20 @@ class ScanLocks:
         except TimeoutError:
             raise _busy(queue) from None
         try:
-            name, channel = await self._acquire(queue, deadline)
+            number, channel = await self._acquire(queue, deadline)
             try:
+                await self._wait_for_higher(queue, number + 1, deadline)
                 yield
             finally:
                 if channel is not None:
                     with suppress(*FAILURES):
-                        await channel.queue_delete(name)
+                        await channel.queue_delete(lock_name(queue, number))
                     await close_channel(channel)
         finally:
             local.release()
 
-    async def _acquire(self, queue: str, deadline: float) -> tuple[str, Channel | None]:
-        """Take the first of a queue's locks that is not on a lost node; return name and channel."""
+    async def _acquire(self, queue: str, deadline: float) -> tuple[int, Channel | None]:
+        """Take the first of a queue's locks that is not on a lost node; return its number too."""
         number = 0
         # The test for a lost node can take seconds, and waits during an alarm. It runs in the
         # background, because the holder may release the lock meanwhile.
@@ -75,7 +81,7 @@ class ScanLocks:
             while asyncio.get_running_loop().time() < deadline:
                 name = lock_name(queue, number)
                 try:
-                    return name, await self._declare(name)
+                    return number, await self._declare(name)
                 except ChannelLockedResource:
                     if is_lost is not None and is_lost.done():
                         number += is_lost.result()
@@ -104,12 +110,29 @@ class ScanLocks:
             raise Unavailable(f"RabbitMQ can't be asked: {error}") from error
         return channel
 
+    async def _wait_for_higher(self, queue: str, number: int, deadline: float) -> None:
+        """Wait until no live server holds the queue's lock `number`, or one that follows it."""
+        with suppress(Refused, TimeoutError):  # the usual case: there is no such lock
+            while asyncio.get_running_loop().time() < deadline:
+                async with asyncio.timeout(_TEST_TIMEOUT):
+                    is_alive = await self._is_alive(lock_name(queue, number))
+                if is_alive:
+                    await asyncio.sleep(_RETRY_DELAY)
+                else:
+                    number += 1
+        if asyncio.get_running_loop().time() >= deadline:
+            raise _busy(queue)
+
     async def _is_on_lost_node(self, name: str) -> bool:
-        properties = Basic.Properties(message_id=f"lock.{secrets.token_hex(8)}")
         try:
-            return not await self._publisher.offer(b"", properties, exchange="", key=name)
+            return not await self._is_alive(name)
         except Refused:
             return False
+
+    async def _is_alive(self, name: str) -> bool:
+        """Return whether a lock's queue accepts a message. Raise `Unroutable` if there is none."""
+        properties = Basic.Properties(message_id=f"lock.{secrets.token_hex(8)}")
+        return await self._publisher.offer(b"", properties, exchange="", key=name)
 
 
 def lock_name(queue: str, number: int) -> str:
