@@ -76,7 +76,7 @@ class ServerCensus:
         self._recent[most, live] = now
         return max(found for counted, found in self._recent if counted == most)
 
-    async def _count(self, total: int) -> int | None:
+    async def _count(self, total: int) -> int:
         name = secrets.token_hex(8)
         numbers = {f"census.{name}.{number}": number for number in range(total)}
         arrived: asyncio.Queue[DeliveredMessage] = asyncio.Queue()
