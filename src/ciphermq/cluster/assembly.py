@@ -73,7 +73,11 @@ class ClusterAssembly:
         may_return = pending is not None or (note is not None and note.has_moved_back)
         engine = RabbitEngine(options, _topology(catalog), limits=limits, may_return=may_return)
         monitor = RabbitMonitor(
-            engine.backlog, engine.stats, configured_api(section), lambda: catalog.identity
+            engine.backlog,
+            engine.stats,
+            configured_api(section),
+            lambda: catalog.identity,
+            engine.node_warnings,
         )
         if pending is not None:
             move = _move_to_cluster(settings, pending, catalog, embedded, engine)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import base64
+import socket
 import ssl
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
@@ -127,6 +128,22 @@ async def test_a_silent_node_times_out(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(management, "_TIMEOUT", 0.2)
     async with site(b"") as (url, _):
         assert url in await failure(api(url))
+
+
+async def test_a_closed_port_and_a_port_without_tls_are_named() -> None:
+    with socket.socket() as unused:
+        unused.bind(("127.0.0.1", 0))
+        url = f"http://127.0.0.1:{unused.getsockname()[1]}"
+        assert "nothing listens there" in await failure(api(url))
+
+    async def refuse(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        await reader.read(65536)
+        writer.write(answer(status=400))
+        writer.close()
+
+    async with await asyncio.start_server(refuse, "127.0.0.1", 0) as server:
+        url = f"https://127.0.0.1:{server.sockets[0].getsockname()[1]}"
+        assert "has no TLS" in await failure(api(url))
 
 
 async def test_the_node_that_answers_is_asked_first_from_then_on() -> None:

@@ -10,12 +10,14 @@ import struct
 from collections.abc import AsyncIterator
 from contextlib import suppress
 
+import msgspec
 import pytest
 from pamqp.commands import Channel
 
 from ciphermq.cluster.catalog.topology import PostgresTopology
 from ciphermq.cluster.engine import RabbitEngine, connections, node_check
-from ciphermq.protocol.topology import QueueSpec
+from ciphermq.errors import ClusterError, Unavailable
+from ciphermq.protocol.topology import ExchangeSpec, QueueSpec
 from cluster.helpers.servers_kit import running
 from support.machine.lossy_proxy import LossyProxy
 from support.queues.engine_kit import batch, consume, publish
@@ -131,3 +133,55 @@ async def test_a_node_is_kept_unless_it_fails_where_another_passes(
     assert not connection.is_closed
     links[0].open = True
     links[0].cut()  # the link has dropped answers for which the engine still waits
+
+
+async def test_requests_and_warnings_name_a_lost_majority_until_it_is_back(
+    engine: RabbitEngine, links: tuple[Link, Link], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(node_check, "_REQUEST_TIMEOUT", 0.1)
+    for link in links:
+        link.has_majority = False
+    await until_async(lambda: node_check.NO_MAJORITY in engine.node_warnings(), "the warning")
+    requests = (
+        engine.declare_queue(QueueSpec("other")),
+        engine.declare_exchange(ExchangeSpec("events")),
+        engine.set_paused("q", paused=True),
+        engine.peek("q", batches=1),
+        engine.purge("q"),
+        engine.delete_queue("q", if_empty=True),
+    )
+    for error in await asyncio.gather(*requests, return_exceptions=True):
+        assert isinstance(error, Unavailable)
+        assert str(error) == node_check.NO_MAJORITY
+    for link in links:
+        link.has_majority = True
+        link.cut()  # the link has dropped answers for which the engine still waits
+    await until_async(lambda: not engine.node_warnings(), "the end of the warning")
+    monkeypatch.setattr(node_check, "_REQUEST_TIMEOUT", 60.0)
+    await engine.declare_queue(QueueSpec("other"))
+
+
+async def test_a_start_without_a_majority_fails_with_the_cause(
+    engine: RabbitEngine, topology: PostgresTopology, links: tuple[Link, Link]
+) -> None:
+    await engine.stop()
+    for link in links:
+        link.has_majority = False
+    late = RabbitEngine(msgspec.structs.replace(engine._options, timeout=1.0), topology)
+    with pytest.raises(ClusterError, match="most of RabbitMQ's nodes") as raised:
+        await late.start()
+    assert raised.value.is_outage
+
+
+async def test_an_unreachable_node_is_named_until_it_is_back(
+    engine: RabbitEngine, links: tuple[Link, Link]
+) -> None:
+    links[1].open = False
+    links[1].cut()
+    named = f"the node 127.0.0.1:{links[1].port} of engine.addresses can't be reached: "
+    await until_async(
+        lambda: any(each.startswith(named) for each in engine.node_warnings()), "the warning"
+    )
+    assert engine.unavailable() is None
+    links[1].open = True
+    await until_async(lambda: not engine.node_warnings(), "the end of the warning")

@@ -21,7 +21,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 
 import msgspec
 
@@ -97,6 +97,8 @@ from ciphermq.server.engine.interface import (
 )
 from ciphermq.server.engine.queue_state import PAUSED, states_of, sum_of
 
+T = TypeVar("T")
+
 _GUARANTEES: Final = Guarantees(
     partial_ack=False,
     dedup=False,
@@ -171,16 +173,15 @@ class RabbitEngine:
         self._build_publishing()
         lost_consumers = self._build_roll_calls()
         self._build_administration(lost_consumers)
-        node_check = NodeCheck(self._options, self._pool, [self._reading, self._writing])
         self._broker.state.deliveries.begin(self._clock())
         try:
             await self._reading.open()
-            await node_check.before_start()
             await self._shared.start()
             await self._check_moved_back()
-            await self._notices.start()
-            await self._topology.learn()
-            await self._declare_own()
+            async with self._node_check.starting():
+                await self._notices.start()
+                await self._topology.learn()
+                await self._declare_own()
             await self._losses.read()
         except BaseException:
             await self._notices.stop()
@@ -200,7 +201,7 @@ class RabbitEngine:
         self._tasks.start(restarting(self._sharing.watch))
         self._tasks.start(restarting(self._pausing.watch))
         self._tasks.start(restarting(self._silent.watch))
-        self._tasks.start(restarting(node_check.watch))
+        self._tasks.start(restarting(self._node_check.watch))
         self._tasks.start(restarting(lost_consumers.watch))
         self._tasks.start(restarting(self._health.watch_connections))
         self._tasks.start(restarting(self._health.keep_connecting))
@@ -443,7 +444,10 @@ class RabbitEngine:
             roll_call=self._roll_call,
             has_catalog=self._shared.is_available,
         )
-        self._pausing = QueuePausing(self._topology, self._roll_call, self._readers, self._manager)
+        self._node_check = NodeCheck(self._options, self._pool, [self._reading, self._writing])
+        self._pausing = QueuePausing(
+            self._topology, self._roll_call, self._readers, self._manager, self._node_check
+        )
         self._takeover = ConsumerTakeover(
             readers=self._readers,
             manager=self._manager,
@@ -504,12 +508,17 @@ class RabbitEngine:
             for callback in self._on_group_change:
                 callback(notice.removeprefix(GROUP))
 
+    async def _request(self, work: Awaitable[T]) -> T:
+        """Await a client's request, or raise `Unavailable` if it is stuck without a majority."""
+        async with self._node_check.needing_majority():
+            return await work
+
     async def declare_queue(self, spec: QueueSpec) -> QueueInfo:
         """Create a queue for all servers, or check that the existing one is the same."""
         self._tasks.require_running()
         if parse_queue(spec.name) is not None:
             return await self._uploads.declare(spec)
-        return self._info(await self._topology.declare_queue(spec))
+        return self._info(await self._request(self._topology.declare_queue(spec)))
 
     async def update_queue(self, name: str, changes: Mapping[str, Any]) -> None:
         """Change a queue's properties for all servers. See `updated_limits`."""
@@ -532,12 +541,12 @@ class RabbitEngine:
         self._tasks.require_running()
         await self._topology.find(name)
         self.arrivals.require(name)
-        await (self._pausing.pause(name) if paused else self._pausing.resume(name))
+        await self._request(self._pausing.pause(name) if paused else self._pausing.resume(name))
 
     async def declare_exchange(self, spec: ExchangeSpec) -> None:
         """Create an exchange for all servers, or check that the existing one is the same."""
         self._tasks.require_running()
-        await self._topology.declare_exchange(spec)
+        await self._request(self._topology.declare_exchange(spec))
 
     def _on_delete(self, name: str) -> None:
         """End the consumers of a deleted queue, and forget the batches that were read from it."""
@@ -556,22 +565,24 @@ class RabbitEngine:
         """Delete a queue for all servers; return how many messages were lost with it."""
         if parse_queue(name) is not None:
             return await self._uploads.delete(name)
-        return await self._admin.delete_queue(name, if_empty=if_empty, if_unused=if_unused)
+        return await self._request(
+            self._admin.delete_queue(name, if_empty=if_empty, if_unused=if_unused)
+        )
 
     async def delete_exchange(self, name: str, *, if_unused: bool = False) -> None:
         """Delete an exchange and its bindings, for all servers."""
         self._tasks.require_running()
-        await self._topology.delete_exchange(name, if_unused=if_unused)
+        await self._request(self._topology.delete_exchange(name, if_unused=if_unused))
 
     async def bind(self, binding: Binding) -> None:
         """Add a binding for all servers; do nothing if it exists."""
         self._tasks.require_running()
-        await self._topology.bind(binding)
+        await self._request(self._topology.bind(binding))
 
     async def unbind(self, binding: Binding) -> None:
         """Remove a binding for all servers; raise `NotFound` if there is none."""
         self._tasks.require_running()
-        await self._topology.unbind(binding)
+        await self._request(self._topology.unbind(binding))
 
     # --- metrics ------------------------------------------------------------------------------
 
@@ -811,23 +822,23 @@ class RabbitEngine:
 
         A batch that waits in RabbitMQ counts as one message.
         """
-        return await self._admin.purge(queue)
+        return await self._request(self._admin.purge(queue))
 
     async def peek(
         self, queue: str, *, batches: int, offset: int = 0, pos: int = 0
     ) -> list[Peeked]:
         """Return the oldest batches: first those at this server, then those in RabbitMQ."""
-        return await self._admin.peek(queue, batches=batches, offset=offset)
+        return await self._request(self._admin.peek(queue, batches=batches, offset=offset))
 
     async def redrive(
         self, queue: str, *, messages: int | None = None, check: RedriveCheck | None = None
     ) -> int:
         """Move dead letters back to their original queues; return how many messages."""
-        return await self._admin.redrive(queue, messages=messages, check=check)
+        return await self._request(self._admin.redrive(queue, messages=messages, check=check))
 
     async def read_dead(self, queue: str, broker_id: int) -> tuple[Peeked, Sealed]:
         """Return the batch that contains the dead letter `broker_id`."""
-        return await self._admin.read_dead(queue, broker_id)
+        return await self._request(self._admin.read_dead(queue, broker_id))
 
     async def redrive_dead(
         self, queue: str, broker_id: int, check: RedriveCheck | None = None
@@ -836,14 +847,14 @@ class RabbitEngine:
 
         The rest of its batch goes to the end of the dead-letter queue.
         """
-        await self._admin.redrive_dead(queue, broker_id, check)
+        await self._request(self._admin.redrive_dead(queue, broker_id, check))
 
     async def drop_dead(self, queue: str, broker_id: int) -> None:
         """Delete one dead letter.
 
         The rest of its batch goes to the end of the dead-letter queue.
         """
-        await self._admin.drop_dead(queue, broker_id)
+        await self._request(self._admin.drop_dead(queue, broker_id))
 
     def peek_in_memory(self, queue: str, *, batches: int, offset: int = 0) -> list[Peeked]:
         """Return an empty list, because the waiting batches are in RabbitMQ."""
@@ -924,6 +935,10 @@ class RabbitEngine:
         A brief loss of the connection doesn't count.
         """
         return self._health.outage
+
+    def node_warnings(self) -> list[str]:
+        """Return warnings of unreachable RabbitMQ nodes, and of a cluster without a majority."""
+        return self._node_check.warnings() if self._tasks.running else []
 
     async def lacks_catalog_alone(self) -> bool:
         """Return whether this server can't use PostgreSQL although another server can."""

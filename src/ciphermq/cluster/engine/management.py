@@ -117,7 +117,7 @@ class ManagementApi:
                 "15672 with http://, and 15671 with https://"
             ) from None
         except (httpx.HTTPError, httpx.InvalidURL, OSError) as error:
-            raise ClusterError(str(error) or type(error).__name__) from None
+            raise ClusterError(_explain_failure(error)) from None
         return bytes(body)
 
     def _explain(self, status: int) -> str:
@@ -135,6 +135,21 @@ class ManagementApi:
         if httpx.codes.is_redirect(status):
             return f"HTTP {status}: redirects are not followed; configure the final URL"
         return f"HTTP {status}"
+
+
+def _explain_failure(error: BaseException) -> str:
+    """Explain why a request has failed. httpx's own text often hides the cause."""
+    cause: BaseException | None = error
+    while cause is not None:
+        if isinstance(cause, ConnectionRefusedError):
+            return "nothing listens there (connection refused)"
+        if isinstance(cause, ssl.SSLError) and cause.reason == "WRONG_VERSION_NUMBER":
+            return "that port has no TLS. The management API's TLS port is usually 15671"
+        if isinstance(cause, BaseExceptionGroup):  # the host has several addresses
+            cause = cause.exceptions[0]
+        else:
+            cause = cause.__cause__ or cause.__context__
+    return str(error) or type(error).__name__
 
 
 def configured_api(engine: EngineSection) -> ManagementApi | None:

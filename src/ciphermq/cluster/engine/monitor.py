@@ -44,6 +44,7 @@ class RabbitMonitor:
         stats: Callable[[], Mapping[str, Any]],
         api: ManagementApi | None,
         catalog_identity: Callable[[], str],
+        node_warnings: Callable[[], list[str]] = list,
     ) -> None:
         """Prepare the monitor.
 
@@ -51,12 +52,13 @@ class RabbitMonitor:
         configured.
 
         `catalog_identity` returns the id of the shared database. It is called only after the
-        catalog has started.
+        catalog has started. `node_warnings` returns the engine's warnings about RabbitMQ's nodes.
         """
         self._stats = stats
         self._backlog = backlog
         self._api = api
         self._catalog_identity = catalog_identity
+        self._node_warnings = node_warnings
         self._hazards: list[PolicyHazard] = []
         self._checked = False
         self._failure: str | None = None
@@ -84,7 +86,8 @@ class RabbitMonitor:
         """
         failure = [] if self._failure is None else [f"{POLICIES_UNREADABLE}: {self._failure}"]
         replicas = [] if self._replica_warning is None else [self._replica_warning]
-        return [*map(str, self._hazards), *failure, *replicas, *_engine_warnings(self._stats())]
+        faults = [*self._node_warnings(), *_engine_warnings(self._stats())]
+        return [*map(str, self._hazards), *failure, *replicas, *faults]
 
     def metrics(self) -> dict[str, Values]:
         """Return the metrics about RabbitMQ's policies.

@@ -12,11 +12,12 @@ from contextlib import suppress
 from typing import Final
 
 from ciphermq.cluster.engine.connections import FAILURES
+from ciphermq.cluster.engine.node_check import NO_MAJORITY, NodeCheck
 from ciphermq.cluster.engine.reader import QueueReaders, ready_entries
 from ciphermq.cluster.engine.reader_manager import ReaderManager
 from ciphermq.cluster.engine.roll_call import RollCall, RollQuestion
 from ciphermq.cluster.engine.topology import ClusterTopology
-from ciphermq.errors import PreconditionFailed, Refused
+from ciphermq.errors import PreconditionFailed, Refused, Unavailable
 
 PAUSE: Final = "pause"
 """The subject of the `RollCall` question that makes all servers pause some queues."""
@@ -33,20 +34,24 @@ class QueuePausing:
         roll_call: RollCall,
         readers: QueueReaders,
         manager: ReaderManager,
+        node_check: NodeCheck,
     ) -> None:
         self._topology = topology
         self._roll_call = roll_call
         self._readers = readers
         self._manager = manager
+        self._node_check = node_check
         roll_call.subjects[PAUSE] = self._answer
 
     async def pause(self, name: str) -> None:
         """Pause a queue at all servers. Raise `PreconditionFailed` unless all of them confirm."""
         if not (await self._roll_call.ask(PAUSE, [])).complete:
+            if self._node_check.lacks_majority:
+                raise Unavailable(NO_MAJORITY)
             raise PreconditionFailed(
                 f"queue {name!r} was not paused: a server of the cluster is older than 2.0.0b3, "
                 "and would go on delivering, or it does not answer. Upgrade all servers, and "
-                "check that RabbitMQ has no alarm"
+                "check that most of RabbitMQ's nodes are running, and that none has an alarm"
             )
         await self._topology.update_queue(name, {"paused": True})
         if not (await self._roll_call.ask(PAUSE, [name])).complete:
