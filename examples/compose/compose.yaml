@@ -2,6 +2,8 @@
 # docs/operations/containers.md explains how to deploy, operate, back up and restore them.
 name: shop
 
+x-source: &source ../.. # CipherMQ's repository. Change this path if you move the example
+
 x-confined: &confined
   init: true # forwards signals, and collects the child processes that a job leaves behind
   read_only: true
@@ -13,14 +15,14 @@ x-confined: &confined
 
 x-ciphermq: &ciphermq
   <<: *confined
-  build: {context: ../.., dockerfile: deploy/Containerfile}
+  build: {context: *source, dockerfile: deploy/Containerfile}
 
 x-application: &application
   <<: *confined
   build:
     context: app
     dockerfile: Containerfile
-    additional_contexts: {ciphermq: ../..}
+    additional_contexts: {ciphermq: *source}
   user: "7445:7445"
   environment:
     CIPHERMQ_IDENTITY: /var/lib/shop/identity
@@ -118,7 +120,7 @@ services:
     healthcheck:
       <<: *probe
       # While the image makes the database, a temporary server listens on the Unix socket only.
-      test: [CMD, pg_isready, --host, 127.0.0.1]
+      test: [CMD, pg_isready, --host, 127.0.0.1, --username, postgres]
     networks: [database]
 
 networks:

@@ -20,8 +20,25 @@ fail() {
 require_empty_volumes() {
     for each in $ca/ca $ca/admin $broker/server $shop/identity; do
         [ ! -e $each ] || fail "$each exists, so nothing was changed. If the volumes hold" \
-            "nothing that you need, remove them all with 'docker compose down --volumes'."
+            "nothing that you need, remove them all with 'docker compose down --volumes'," \
+            "which deletes the database too."
     done
+}
+
+# A container whose volume is lost would advise `ciphermq init`, which makes an unrelated CA.
+require_filled_volumes() {
+    for each in $broker/server $shop/identity; do
+        [ -e $each ] || fail "$each is missing: its volume was lost. Restore a backup."
+    done
+}
+
+# make-secrets makes a new passphrase if the old one isn't in place. With that passphrase, the
+# restored application would work until its revocation list expires.
+require_passphrase_of_backup() {
+    mkdir /tmp/trial
+    cp -R $backup/ca /tmp/trial
+    ciphermq ca crl --home /tmp/trial >/dev/null ||
+        fail "Nothing was restored. Is secrets/ca.passphrase the one that belongs to this backup?"
 }
 
 # Gives each volume to its container's user. An interrupted run leaves no file `complete`.
@@ -35,7 +52,10 @@ hand_over() {
 }
 
 create() {
-    [ ! -e $ca/complete ] || return 0
+    if [ -e $ca/complete ]; then
+        require_filled_volumes
+        return
+    fi
     require_empty_volumes
     # /tmp is in memory, so each private key reaches the disk only in its owner's volume.
     new=/tmp/deployment
@@ -61,10 +81,13 @@ backup() {
 restore() {
     [ -d $backup ] || fail "$backup is missing: mount a complete backup at /backup."
     require_empty_volumes
+    require_passphrase_of_backup
     cp -a $backup/ca $backup/admin $ca
     cp -a $backup/identity $shop
     ciphermq restore $backup/broker $broker/server
     cp -a $backup/audit $broker/server/data
+    # A backup can lose its permissions on the way, and CipherMQ refuses keys that others can read.
+    chmod -R go= $ca/ca $ca/admin $shop/identity $broker/server
     hand_over
 }
 

@@ -207,7 +207,10 @@ class Project:
         self._has_database = False
 
     def type(self, line: str) -> str:
-        """Perform a command, which must succeed, and return its output."""
+        """Perform a line's commands, which must succeed, and return their output."""
+        return "".join(self._perform(command) for command in line.split(" && "))
+
+    def _perform(self, line: str) -> str:
         match shlex.split(line):
             case ["docker", "compose", *words]:
                 return self._compose(words) or ""

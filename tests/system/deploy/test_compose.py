@@ -176,6 +176,15 @@ def test_orders_are_billed_once_after_a_deploy_a_renewal_and_a_restore(project: 
     assert_billed_once(project, 41)
 
 
+def test_a_second_backup_leaves_the_first_alone(tmp_path: Path) -> None:
+    dump = tmp_path / "backup/shop.dump"
+    dump.parent.mkdir()
+    dump.write_text("yesterday")
+    script = ["docker() { echo today; }", *commands(PAGE, "Back up")]
+    subprocess.run(["sh", "-c", "\n".join(script)], cwd=tmp_path, check=True)
+    assert dump.read_text() == "yesterday"
+
+
 def test_setup_replaces_nothing_after_one_volume_is_lost(project: Project) -> None:
     project.type("./make-secrets")
     key = project.volumes / "shop/identity/key.pem"
@@ -190,3 +199,32 @@ def test_setup_replaces_nothing_after_one_volume_is_lost(project: Project) -> No
         assert "shop/identity exists" in done.stderr
     assert [path for path in project.volumes.rglob("*") if path.is_file()] == [key]
     assert key.read_text() == "the only copy"
+
+
+def test_a_byte_order_mark_does_not_make_a_second_password(tmp_path: Path) -> None:
+    directory = copy_example(tmp_path)
+    (directory / ".env").write_bytes(b"\xef\xbb\xbfSHOP_PASSWORD=first\r\n")
+    subprocess.run([directory / "make-secrets"], check=True)
+    assert services_of(directory)["worker"]["environment"]["PGPASSWORD"] == "first"
+
+
+def test_setup_names_a_lost_volume_and_a_wrong_passphrase(project: Project) -> None:
+    project.type("./make-secrets")
+    assert project.run("setup", ["create"]).returncode == 0
+    (project.volumes / "broker/server").rename(project.directory / "lost")
+
+    done = project.run("setup", ["create"])
+    assert done.returncode == 1
+    assert "broker/server is missing: its volume was lost" in done.stderr
+
+    (project.directory / "backup").mkdir()
+    (project.volumes / "ca").rename(project.directory / "backup/ciphermq")
+    (project.volumes / "shop").rename(project.directory / "old")
+    (project.directory / "secrets/ca.passphrase").unlink()
+    project.type("./make-secrets")
+
+    backup = {"type": "bind", "source": "backup", "target": "/backup"}
+    done = project.run("setup", ["restore"], backup)
+    assert done.returncode == 1
+    assert "is wrong" in done.stderr
+    assert not [path for path in project.volumes.rglob("*") if path.is_file()]
