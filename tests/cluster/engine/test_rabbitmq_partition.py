@@ -15,7 +15,7 @@ import pytest
 from pamqp.commands import Channel
 
 from ciphermq.cluster.catalog.topology import PostgresTopology
-from ciphermq.cluster.engine import RabbitEngine, connections, node_check
+from ciphermq.cluster.engine import RabbitEngine, connections, node_check, roll_call
 from ciphermq.errors import ClusterError, Unavailable
 from ciphermq.protocol.topology import ExchangeSpec, QueueSpec
 from cluster.helpers.servers_kit import running
@@ -153,11 +153,15 @@ async def test_requests_and_warnings_name_a_lost_majority_until_it_is_back(
     for error in await asyncio.gather(*requests, return_exceptions=True):
         assert isinstance(error, Unavailable)
         assert str(error) == node_check.NO_MAJORITY
+    # A pause's roll call can end before the request's timeout. It must not blame an old server.
+    monkeypatch.setattr(node_check, "_REQUEST_TIMEOUT", 60.0)
+    monkeypatch.setattr(roll_call, "_ANSWER_TIMEOUT", 0.3)
+    with pytest.raises(Unavailable, match="most of RabbitMQ's nodes seem"):
+        await engine.set_paused("q", paused=True)
     for link in links:
         link.has_majority = True
         link.cut()  # the link has dropped answers for which the engine still waits
     await until_async(lambda: not engine.node_warnings(), "the end of the warning")
-    monkeypatch.setattr(node_check, "_REQUEST_TIMEOUT", 60.0)
     await engine.declare_queue(QueueSpec("other"))
 
 

@@ -7,10 +7,10 @@ operation has to cover both.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Coroutine
+from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack, suppress
 from functools import partial
-from typing import Any, Final, TypeVar
+from typing import Final, TypeVar
 
 from ciphermq._common.limits import MAX_PEEK
 from ciphermq.cluster.engine.backlog import Backlog
@@ -124,7 +124,7 @@ class QueueAdministration:
         left = min(batches, MAX_PEEK) - len(here)
         if left <= 0:
             return here
-        return here + await self._finish(
+        return here + await self._tasks.shield(
             self._browser.peek(found, left, max(0, offset - len(held)))
         )
 
@@ -144,7 +144,7 @@ class QueueAdministration:
                 waits = dead_letter_bit(entry, broker_id) & ~reader.queue.unacked_in(entry)
                 if waits and sealed is not None:
                     return peeked(entry, sealed), bytes(sealed)
-        return await self._finish(self._browser.read_dead(found, broker_id))
+        return await self._tasks.shield(self._browser.read_dead(found, broker_id))
 
     async def redrive_dead(self, queue: str, broker_id: int, check: RedriveCheck | None) -> None:
         """Move one dead letter back to its original queue."""
@@ -154,10 +154,6 @@ class QueueAdministration:
         """Delete one dead letter."""
         purged = self._payloads.purged
         await self._change(queue, lambda found: self._browser.drop_dead(found, broker_id, purged))
-
-    async def _finish(self, work: Coroutine[Any, Any, T]) -> T:
-        """Await `work`, which goes on even if its client disconnects."""
-        return await asyncio.shield(self._tasks.track(work))
 
     async def _change(self, name: str, work: Callable[[Queue], Awaitable[T]]) -> T:
         """Await `work` while the queue is locked, and its prefetched batches are in RabbitMQ."""
@@ -174,7 +170,7 @@ class QueueAdministration:
                         await self._requeue_prefetched(reader)
                 return await work(queue)
 
-        return await self._finish(change())
+        return await self._tasks.shield(change())
 
     async def _requeue_prefetched(self, reader: QueueReader) -> None:
         """Stop a reader, and wait until its undelivered batches are back in RabbitMQ."""

@@ -85,8 +85,7 @@ class ConditionalDeletion:
         # Batches can arrive while the queue is being deleted, and must then be put back. Shield the
         # work from cancellation, so that a client's disconnection can't stop it between the
         # deletion and that step.
-        task = self._tasks.track(self._delete(queue, if_empty=if_empty, if_unused=if_unused))
-        return await asyncio.shield(task)
+        return await self._tasks.shield(self._delete(queue, if_empty=if_empty, if_unused=if_unused))
 
     async def _delete(self, queue: Queue, *, if_empty: bool, if_unused: bool) -> int:
         name = queue.spec.name

@@ -120,6 +120,7 @@ class NodeCheck:
         RabbitMQ would keep such a request waiting until the client gives up, without a reason.
         """
         loop = asyncio.get_running_loop()
+        timer: asyncio.TimerHandle
 
         def check() -> None:
             nonlocal timer

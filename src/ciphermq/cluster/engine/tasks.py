@@ -8,13 +8,23 @@ from typing import Any, Final, TypeVar
 
 from ciphermq._common.telemetry import OutageLog, get_logger
 from ciphermq.cluster.engine.connections import end_tasks
-from ciphermq.errors import Unavailable
+from ciphermq.errors import Refused, Unavailable
 
 T = TypeVar("T")
 
 _RETRY_DELAY: Final = 1.0
 
 _log = get_logger("engine")
+
+
+def _log_abandoned(task: asyncio.Task[Any]) -> None:
+    """Log the failure of work that nobody awaits any more. A refusal needs no traceback."""
+    if not task.cancelled() and (error := task.exception()) is not None:
+        _log.warning(
+            "a request has failed after its client was answered or had gone",
+            reason=str(error),
+            exc_info=False if isinstance(error, Refused) else error,
+        )
 
 
 class EngineTasks:
@@ -45,6 +55,15 @@ class EngineTasks:
         self._awaited.add(task)
         task.add_done_callback(self._awaited.discard)
         return task
+
+    async def shield(self, work: Coroutine[Any, Any, T]) -> T:
+        """Await `work`, which goes on even if the caller is cancelled."""
+        task = self.track(work)
+        try:
+            return await asyncio.shield(task)
+        except asyncio.CancelledError:
+            task.add_done_callback(_log_abandoned)
+            raise
 
     async def until_done(self, work: Callable[[], Awaitable[T]]) -> T:
         """Retry `work` for as long as it raises `Unavailable` and the engine is running."""
