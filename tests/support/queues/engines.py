@@ -80,6 +80,8 @@ def cluster_database() -> Iterator[Postgres]:
     postgres.write(postgres.data / "pg_hba.conf", "host all all 127.0.0.1/32 trust\n")
     with postgres:
         yield postgres
+        # The last test's check would otherwise come after this fixture has stopped the server.
+        leftovers.run_due_checks()
 
 
 @pytest.fixture(scope="session")
