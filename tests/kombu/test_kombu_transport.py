@@ -444,6 +444,17 @@ def test_a_closed_port_raises_connect_failed(deployment: Deployment) -> None:
             Connection(url).transport.establish_connection()
 
 
+@client_only
+def test_a_producer_goes_on_after_kombu_has_dropped_its_connection(connect: Connect) -> None:
+    connection, queue = connect(), Queue("q")
+    producer = Producer(connection)
+    options = {"routing_key": "q", "retry": True, "retry_policy": {"max_retries": 3}}
+    producer.publish(1, declare=[queue], **options)
+    connection.collect()  # as Kombu does when its attempts to reconnect have run out
+    producer.publish(2, declare=[queue], **options)
+    assert drained(connection, queue, count=2) == [1, 2]
+
+
 @pytest.mark.extended
 def test_calls_time_out_without_the_broker(tmp_path: Path) -> None:
     deployment = make_deployment(tmp_path, ["shop"])

@@ -14,6 +14,7 @@ from functools import partial
 from itertools import count
 from typing import Any, Final, NamedTuple, TypeVar
 
+from amqp.exceptions import RecoverableConnectionError
 from amqp.protocol import queue_declare_ok_t
 from kombu.exceptions import ChannelError
 from kombu.transport import virtual
@@ -369,6 +370,7 @@ class Transport(virtual.Transport):
     channel_errors = (ChannelError,)
     recoverable_connection_errors = (
         *(ConnectionError, ConnectFailed, TlsFailed, ConnectionLost, Unavailable, NotFound),
+        RecoverableConnectionError,
     )
     """The errors after which Kombu publishes again. `WaitTimeout` is not among them, because the
     broker may have stored the message."""
@@ -384,6 +386,14 @@ class Transport(virtual.Transport):
         super().__init__(client, **options)
         self.consumers: list[ChannelConsumer] = []
         celery_hooks.install(self.driver_type)
+
+    def __bool__(self) -> bool:
+        """Return whether Kombu still uses this transport.
+
+        Kombu drops a transport after an error, but its channels still refer to it. By this test,
+        Kombu notices such a channel and takes a new one.
+        """
+        return self.client is not None
 
     def driver_version(self) -> str:
         """Return the version of CipherMQ."""
