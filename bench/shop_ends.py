@@ -19,7 +19,7 @@ import asyncpg
 import uvloop
 
 import ciphermq
-from ciphermq._common.threads import in_daemon_thread
+from ciphermq._common.process.threads import in_daemon_thread
 
 PAYLOAD: Final = 200
 PEER: Final = "pgqueuer"

@@ -12,7 +12,7 @@ from contextlib import closing
 import pytest
 
 from ciphermq import Outbox
-from ciphermq._common import debugger
+from ciphermq._common.process import debugger
 from ciphermq.client.sqlite import SqliteStore
 from support.waiting import until_async
 

@@ -11,12 +11,12 @@ import weakref
 
 import pytest
 
-from ciphermq._common import debugger
+from ciphermq._common.process import debugger
 
 # Each finaliser lets the other threads run, and so return from the frames that are being read.
 BUSY_PROGRAM = """
 import bdb, gc, os, threading, time
-from ciphermq._common import debugger
+from ciphermq._common.process import debugger
 
 class Garbage:
     def __init__(self):
@@ -61,7 +61,7 @@ def test_reading_the_stacks_of_busy_threads_is_safe() -> None:
 STEPPED_PROGRAM = """
 import asyncio, pdb, sys
 from concurrent.futures import ThreadPoolExecutor
-from ciphermq._common import debugger
+from ciphermq._common.process import debugger
 
 def report():
     print(debugger._has_stopped_a_thread(), file=sys.stderr)
@@ -121,7 +121,7 @@ def test_a_look_at_the_stacks_keeps_no_local_variable_alive():
 
 IMPORTING_PROGRAM = """
 import doctest, pdb, sys
-from ciphermq._common import debugger
+from ciphermq._common.process import debugger
 
 sys.addaudithook(lambda event, _: event == "sys._current_frames" and print("inspected"))
 unused = pdb.Pdb(readrc=False)

@@ -8,8 +8,8 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from ciphermq._common import threads
-from ciphermq._common.process_mark import PerProcess, this_process
+from ciphermq._common.process import threads
+from ciphermq._common.process.process_mark import PerProcess, this_process
 from ciphermq.testing.ports import PortPool
 from support.hookless_fork import each_fork, in_child
 

@@ -37,14 +37,14 @@ RULES = (
     Rule(
         r"threading\.(Thread|Timer|Event|Condition|Semaphore|BoundedSemaphore|Barrier)"
         r"|queue\.\w*Queue|concurrent\.futures\.(Future|wait|\w+Executor)",
-        "the names of _common/threads.py",
+        "the names of _common/process/threads.py",
         (
-            "_common/threads.py",
+            "_common/process/threads.py",
             "transport/keepalive_thread.py",  # replaced as a whole
             "client/receiving/calls/watchdog.py",  # likewise
             # Not simulated:
-            "_common/debugger.py",  # a debugger stops real threads only
-            "_common/forking.py",  # its thread runs only in a forked child
+            "_common/process/debugger.py",  # a debugger stops real threads only
+            "_common/process/forking.py",  # its thread runs only in a forked child
             "client/sync/",
             "crypto/keystore/pkcs11/",
             "server/logs.py",
@@ -131,7 +131,7 @@ def test_the_core_takes_nothing_past_the_names_that_a_simulation_replaces() -> N
         "import random; random.shuffle([])",
         "import socket; socket.socket()",
         "from ciphermq._common.clock import source",
-        "from ciphermq._common.threads import Thread",
+        "from ciphermq._common.process.threads import Thread",
     ],
 )
 def test_each_way_past_them_is_found(text: str) -> None:

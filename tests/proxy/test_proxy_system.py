@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 from proxy_running import command, route, said
 
-from ciphermq._common.signals import SAME_REQUEST
+from ciphermq._common.process.signals import SAME_REQUEST
 from ciphermq._common.systemd import notify
 from ciphermq.errors import ListenFailed
 from ciphermq.proxy.main import default_control, default_workers

@@ -13,8 +13,8 @@ from typing import Final
 
 from ciphermq._common import clock
 from ciphermq._common.key_service import fetch_secret
+from ciphermq._common.process.threads import in_daemon_thread
 from ciphermq._common.telemetry import get_logger
-from ciphermq._common.threads import in_daemon_thread
 from ciphermq.errors import KeyServiceFailed
 
 KEY_SERVICE_CHECK: Final = 3600.0  # limit

@@ -27,7 +27,7 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 
 from ciphermq._common import limits
-from ciphermq._common.process_mark import this_process
+from ciphermq._common.process.process_mark import this_process
 from ciphermq.errors import BatchError, BodyRefused, MalformedBatch, UnsupportedVersion
 
 AMQP_KEY_LIFETIME: Final = 900

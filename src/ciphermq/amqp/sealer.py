@@ -17,7 +17,7 @@ from typing import Any, Final, NamedTuple
 
 from ciphermq._common import limits
 from ciphermq._common.clock import now_ms
-from ciphermq._common.process_mark import PerProcess
+from ciphermq._common.process.process_mark import PerProcess
 from ciphermq._common.telemetry import OutageLog, get_logger
 from ciphermq.amqp import format as amqp_format
 from ciphermq.amqp import property_list

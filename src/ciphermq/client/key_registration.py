@@ -9,8 +9,8 @@ from typing import Any, Final
 
 from ciphermq._common.clock import RemoteClock, now_ms
 from ciphermq._common.hints import shell_words
+from ciphermq._common.process.threads import in_thread
 from ciphermq._common.telemetry import get_logger
-from ciphermq._common.threads import in_thread
 from ciphermq.client.connection.broker_connection import BrokerConnection
 from ciphermq.client.identity.identity import Identity
 from ciphermq.crypto import key_records

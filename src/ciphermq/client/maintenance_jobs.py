@@ -8,8 +8,8 @@ from functools import partial
 from typing import Final
 
 from ciphermq._common.clock import now_ms
+from ciphermq._common.process.threads import in_thread
 from ciphermq._common.telemetry import get_logger
-from ciphermq._common.threads import in_thread
 from ciphermq.client.connection.alerts import key_service_checks
 from ciphermq.client.context import ClientContext
 from ciphermq.client.groups import Groups

@@ -12,7 +12,8 @@ import os
 from typing import Final
 from weakref import WeakKeyDictionary
 
-from ciphermq._common import clock, greenlets, threads
+from ciphermq._common import clock
+from ciphermq._common.process import greenlets, threads
 from ciphermq.client.environment import URL_VARIABLE
 from ciphermq.client.identity.identity import Identity
 from ciphermq.errors import CertificateError, CipherMQError, ClockWrong

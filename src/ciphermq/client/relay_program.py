@@ -13,8 +13,9 @@ import math
 from contextlib import AsyncExitStack, suppress
 from typing import Any
 
-from ciphermq._common import greenlets, limits
-from ciphermq._common.signals import stopping_on_signals
+from ciphermq._common import limits
+from ciphermq._common.process import greenlets
+from ciphermq._common.process.signals import stopping_on_signals
 from ciphermq._common.telemetry import OutageLog, get_logger
 from ciphermq.client.client import Client
 from ciphermq.client.connecting import connect

@@ -13,8 +13,8 @@ import msgspec
 from cryptography import x509
 
 from ciphermq._common.clock import now_ms
+from ciphermq._common.process.threads import in_thread
 from ciphermq._common.telemetry import get_logger
-from ciphermq._common.threads import in_thread
 from ciphermq.client.connection import expired_crl
 from ciphermq.client.connection.broker_connection import BrokerConnection
 from ciphermq.client.connection.reconnect import is_outage

@@ -13,7 +13,8 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Final
 
-from ciphermq._common import clock, greenlets
+from ciphermq._common import clock
+from ciphermq._common.process import greenlets
 
 WAL_REMEDY: Final = (
     "without WAL, SQLite's readers and writers wait for each other, so end long reads sooner, or "

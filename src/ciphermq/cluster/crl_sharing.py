@@ -20,8 +20,8 @@ from typing import Final, NamedTuple
 from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
+from ciphermq._common.process.threads import in_thread
 from ciphermq._common.telemetry import get_logger
-from ciphermq._common.threads import in_thread
 from ciphermq.cluster.catalog.crls import PostgresCrls
 from ciphermq.crypto.pki import crl_merge
 from ciphermq.crypto.pki.crl import RevocationList

@@ -13,7 +13,7 @@ import sys
 import threading
 from typing import Any
 
-from ciphermq._common.process_mark import PerProcess, this_process
+from ciphermq._common.process.process_mark import PerProcess, this_process
 
 
 class _ProcessLocal:

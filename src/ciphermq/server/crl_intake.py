@@ -11,8 +11,8 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 
+from ciphermq._common.process.threads import in_thread
 from ciphermq._common.telemetry import get_logger
-from ciphermq._common.threads import in_thread
 from ciphermq.crypto.pki.crl import RevocationList
 from ciphermq.errors import BadRequest, ReceiverFault
 from ciphermq.protocol.cmq2.frames import LARGEST_NUMBER

@@ -24,8 +24,8 @@ from typing import Final, Literal
 
 from ciphermq._common import limits
 from ciphermq._common.audit.trail import AuditTrail
+from ciphermq._common.process.threads import in_thread
 from ciphermq._common.telemetry import get_logger
-from ciphermq._common.threads import in_thread
 from ciphermq.errors import AccessRefused, NotFound, Refused, Unavailable, Unroutable
 from ciphermq.protocol.cmq2 import frames
 from ciphermq.protocol.envelope import Header

@@ -15,8 +15,8 @@ import msgspec
 
 from ciphermq._common import disk
 from ciphermq._common.decoding import UNDECODABLE
+from ciphermq._common.process.threads import in_thread
 from ciphermq._common.telemetry import get_logger
-from ciphermq._common.threads import in_thread
 from ciphermq.crypto import group_records
 from ciphermq.errors import StoreError, Unavailable
 from ciphermq.protocol import grouprecord

@@ -9,8 +9,8 @@ from __future__ import annotations
 from contextvars import ContextVar
 from typing import Any, Final
 
+from ciphermq._common.process.threads import thread_and_task
 from ciphermq._common.telemetry import get_logger
-from ciphermq._common.threads import thread_and_task
 
 _OUTSIDE: Final = (
     "a handler writes outside its transaction, so that write stays if the handler fails, and is "

@@ -10,8 +10,8 @@ from __future__ import annotations
 import asyncio
 from typing import Final
 
+from ciphermq._common.process.threads import in_daemon_thread
 from ciphermq._common.telemetry import OutageLog, get_logger
-from ciphermq._common.threads import in_daemon_thread
 from ciphermq.client.client import Client
 from ciphermq.errors import TokenAway, TokenError
 

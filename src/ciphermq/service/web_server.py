@@ -7,7 +7,7 @@ import os
 import signal
 import threading
 
-from ciphermq._common.signals import noticing_signals
+from ciphermq._common.process.signals import noticing_signals
 from ciphermq._common.telemetry import get_logger
 from ciphermq.errors import Unfinished
 from ciphermq.service.runner import ServiceRunner

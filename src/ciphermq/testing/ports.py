@@ -19,7 +19,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
-from ciphermq._common.process_mark import PerProcess
+from ciphermq._common.process.process_mark import PerProcess
 from ciphermq.errors import Unfinished
 
 # Ports are reserved in blocks, and each block costs one file descriptor. Every process must use the

@@ -14,7 +14,7 @@ from typing import Final
 from weakref import WeakSet
 
 from ciphermq._common.background import surviving
-from ciphermq._common.process_mark import PerProcess
+from ciphermq._common.process.process_mark import PerProcess
 from ciphermq.transport.frame_connection import FrameConnection
 
 _CHECKS_PER_HEARTBEAT: Final = 4

@@ -14,7 +14,7 @@ from typing import Final
 from unittest.mock import patch
 
 from ciphermq._common import disk
-from ciphermq._common.threads import in_thread
+from ciphermq._common.process.threads import in_thread
 from ciphermq.crypto.pki.authority import REVOCATION_LIST
 from ciphermq.deployment import SERVER_CERTIFICATE
 from ciphermq.errors import CipherMQError

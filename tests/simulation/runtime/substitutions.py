@@ -23,7 +23,8 @@ from typing import Any, Final
 
 from cryptography import x509
 
-from ciphermq._common import chance, clock, debugger, disk, system, threads
+from ciphermq._common import chance, clock, disk, system
+from ciphermq._common.process import debugger, threads
 from ciphermq.client import sqlite
 from ciphermq.client.receiving.calls import watchdog
 from ciphermq.client.sync import handler_threads

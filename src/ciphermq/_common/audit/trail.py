@@ -20,9 +20,10 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
 
-from ciphermq._common import clock, limits, threads
+from ciphermq._common import clock, limits
 from ciphermq._common.audit.entries import Event, TrailHead, format_time
 from ciphermq._common.audit.files import TrailFiles
+from ciphermq._common.process import threads
 from ciphermq._common.telemetry import get_logger
 
 AUDIT_WAITING: Final = 10_000  # limit

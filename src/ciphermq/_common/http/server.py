@@ -19,8 +19,9 @@ from urllib.parse import parse_qsl
 import h11
 import msgspec
 
-from ciphermq._common import forking, limits
+from ciphermq._common import limits
 from ciphermq._common.audit.trail import AuditTrail, NoTrail
+from ciphermq._common.process import forking
 from ciphermq._common.telemetry import get_logger
 from ciphermq.errors import ListenFailed
 

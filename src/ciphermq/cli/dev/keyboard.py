@@ -8,7 +8,7 @@ import os
 import sys
 from typing import Final, NamedTuple
 
-from ciphermq._common.threads import in_daemon_thread
+from ciphermq._common.process.threads import in_daemon_thread
 from ciphermq.cli.dev.log import MergedLog
 
 _NEXT_PROMPT_DELAY: Final = 0.3

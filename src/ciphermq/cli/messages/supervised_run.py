@@ -10,7 +10,7 @@ import asyncio
 from typing import TYPE_CHECKING, Any, Final
 
 from ciphermq._common import systemd
-from ciphermq._common.signals import stopping_on_signals
+from ciphermq._common.process.signals import stopping_on_signals
 from ciphermq.errors import ListenFailed, UsageError
 
 if TYPE_CHECKING:

@@ -13,8 +13,8 @@ from functools import partial
 from typing import Final
 
 from ciphermq._common.clock import from_source
+from ciphermq._common.process.threads import in_thread
 from ciphermq._common.telemetry import get_logger
-from ciphermq._common.threads import in_thread
 from ciphermq.client.connection import broker_crls
 from ciphermq.client.connection.broker_connection import BrokerConnection
 from ciphermq.client.identity.identity import Identity

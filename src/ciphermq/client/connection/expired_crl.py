@@ -14,8 +14,8 @@ import asyncio
 import ssl
 from contextlib import suppress
 
+from ciphermq._common.process.threads import in_thread
 from ciphermq._common.telemetry import get_logger
-from ciphermq._common.threads import in_thread
 from ciphermq.client.connection import broker_crls
 from ciphermq.client.connection.reconnect import is_outage
 from ciphermq.client.connection.short_connection import ShortConnection, short_connection

@@ -6,8 +6,8 @@ import asyncio
 from collections.abc import Awaitable, Callable
 
 from ciphermq._common import limits
+from ciphermq._common.process.threads import in_thread
 from ciphermq._common.telemetry import get_logger
-from ciphermq._common.threads import in_thread
 from ciphermq.client.connection.alerts import ClientAlerts
 from ciphermq.client.identity.identity import Identity
 from ciphermq.errors import CipherMQError

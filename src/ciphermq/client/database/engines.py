@@ -12,7 +12,7 @@ from contextlib import closing
 from importlib import import_module
 from typing import Any, NamedTuple
 
-from ciphermq._common import threads
+from ciphermq._common.process import threads
 from ciphermq.client.database import failures, private_attributes
 from ciphermq.errors import UsageError
 

@@ -17,7 +17,8 @@ from typing import Any, Final, NamedTuple
 
 import asyncpg
 
-from ciphermq._common import forking, key_service, threads
+from ciphermq._common import key_service
+from ciphermq._common.process import forking, threads
 from ciphermq.client.database import engines, failures, settings
 from ciphermq.client.database.address import DatabaseAddress, host_text
 from ciphermq.client.database.operations import Operation, Rows, Sql, perform, perform_async

@@ -20,8 +20,8 @@ from contextlib import contextmanager, suppress
 from typing import Final
 
 from ciphermq._common.clock import now_ms
+from ciphermq._common.process.threads import in_thread
 from ciphermq._common.telemetry import get_logger
-from ciphermq._common.threads import in_thread
 from ciphermq.client.context import ClientContext
 from ciphermq.client.database.operations import Operation, Sql
 from ciphermq.client.identity.identity import Identity

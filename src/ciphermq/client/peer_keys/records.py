@@ -13,7 +13,7 @@ from typing import TypeVar
 
 from ciphermq._common.clock import now_ms
 from ciphermq._common.hints import shell_words
-from ciphermq._common.threads import in_thread
+from ciphermq._common.process.threads import in_thread
 from ciphermq.client.context import ClientContext
 from ciphermq.crypto.group_records import VerifiedGroup
 from ciphermq.crypto.key_records import VerifiedRecord

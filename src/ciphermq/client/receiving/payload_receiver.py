@@ -19,8 +19,8 @@ from pathlib import Path
 from typing import Final
 
 from ciphermq._common import limits
+from ciphermq._common.process.threads import in_background, in_thread
 from ciphermq._common.telemetry import get_logger
-from ciphermq._common.threads import in_background, in_thread
 from ciphermq.client.payloads import assembly
 from ciphermq.client.payloads.assembly import Assembly, FileAssembly, MemoryAssembly
 from ciphermq.client.payloads.fetched import FetchedPayload

@@ -23,8 +23,8 @@ import asyncio
 from typing import Final, NamedTuple
 
 from ciphermq._common import clock, limits
+from ciphermq._common.process.threads import in_thread
 from ciphermq._common.telemetry import get_logger
-from ciphermq._common.threads import in_thread
 from ciphermq.client.context import ClientContext
 from ciphermq.client.identity.outbox_holds import outbox_holds
 from ciphermq.client.identity.scheduled_keys import ScheduledKeys

@@ -10,7 +10,7 @@ from __future__ import annotations
 from typing import Final
 
 from ciphermq._common.clock import now_ms
-from ciphermq._common.process_mark import PerProcess, this_process
+from ciphermq._common.process.process_mark import PerProcess, this_process
 from ciphermq.client.identity.identity import Identity
 from ciphermq.protocol import spans
 from ciphermq.protocol.numbering import MAX_CONFIRMED, new_stream

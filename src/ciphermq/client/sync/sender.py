@@ -11,8 +11,8 @@ from itertools import islice
 from typing import Any, Self, TypeVar
 
 from ciphermq._common import arguments
+from ciphermq._common.process.signals import stopping_on_signals
 from ciphermq._common.quantities import Seconds
-from ciphermq._common.signals import stopping_on_signals
 from ciphermq.client.outbox.relay import relay as relaying
 from ciphermq.client.payloads.reader import Readable
 from ciphermq.client.sending import sender as sending

@@ -11,8 +11,8 @@ from typing import Final
 
 from ciphermq._common.clock import now_ms
 from ciphermq._common.limits import MIB
+from ciphermq._common.process.threads import in_thread
 from ciphermq._common.telemetry import get_logger
-from ciphermq._common.threads import in_thread
 from ciphermq.cluster.engine import RabbitEngine
 from ciphermq.cluster.engine.catalog_errors import available
 from ciphermq.cluster.engine.connections import end_tasks

@@ -11,7 +11,7 @@ from typing import Final
 import msgspec
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
-from ciphermq._common.process_mark import this_process
+from ciphermq._common.process.process_mark import this_process
 from ciphermq.crypto.keystore import keys
 from ciphermq.crypto.keystore.encapsulation import Encapsulation, HybridEncapsulator
 from ciphermq.crypto.keystore.interface import Signer

@@ -7,8 +7,8 @@ import ipaddress
 from collections.abc import Mapping
 
 from ciphermq._common.clock import now_ms
+from ciphermq._common.process.threads import in_thread
 from ciphermq._common.telemetry import OutageLog, get_logger
-from ciphermq._common.threads import in_thread
 from ciphermq.amqp.directory import Directory, open_directory
 from ciphermq.errors import CipherMQError, ConfigError, SessionRefused
 from ciphermq.protocol import ids

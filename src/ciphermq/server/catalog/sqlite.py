@@ -21,9 +21,10 @@ from typing import Any, Final, Protocol, TypeVar
 
 import msgspec
 
-from ciphermq._common import clock, limits, ownership, threads
+from ciphermq._common import clock, limits, ownership
 from ciphermq._common.clock import RetentionClock, from_source
 from ciphermq._common.extensions import Seam
+from ciphermq._common.process import threads
 from ciphermq._common.telemetry import Counters, get_logger
 from ciphermq.errors import CatalogError, KeyRecordRolledBack
 from ciphermq.server.catalog import sqlite_schema

@@ -10,7 +10,7 @@ from concurrent.futures import Future
 from contextlib import suppress
 from typing import Any, TypeVar
 
-from ciphermq._common import threads
+from ciphermq._common.process import threads
 from ciphermq.client.sync.loop import Loop
 from ciphermq.errors import UsageError
 

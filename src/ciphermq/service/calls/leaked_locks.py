@@ -14,7 +14,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Final
 
-from ciphermq._common import clock, threads
+from ciphermq._common import clock
+from ciphermq._common.process import threads
 from ciphermq.service.calls.borrowed_loop import BorrowedLoop
 
 _STALL: Final = 1.0

@@ -14,7 +14,7 @@ from contextlib import contextmanager, nullcontext
 from contextvars import ContextVar
 from typing import Any
 
-from ciphermq._common.threads import thread_and_task
+from ciphermq._common.process.threads import thread_and_task
 
 _installing = threading.Lock()
 

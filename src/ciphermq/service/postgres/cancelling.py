@@ -12,7 +12,7 @@ from contextlib import (
 )
 from typing import Final
 
-from ciphermq._common.threads import in_background
+from ciphermq._common.process.threads import in_background
 from ciphermq.client.receiving.calls.call import HandlerCall
 from ciphermq.service.borrowed import BorrowedConnection
 from ciphermq.service.database import cancellable

@@ -16,7 +16,8 @@ from importlib import import_module
 from typing import Any
 from urllib.parse import quote, urlencode
 
-from ciphermq._common import arguments, forking
+from ciphermq._common import arguments
+from ciphermq._common.process import forking
 from ciphermq.client.database import failures, private_attributes
 from ciphermq.client.database.engines import engine_of
 from ciphermq.client.database.login import DatabaseLogin

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from typing import Final
 
-from ciphermq._common import clock, debugger
+from ciphermq._common import clock
+from ciphermq._common.process import debugger
 from ciphermq._common.telemetry import get_logger
 from ciphermq.client.receiving.calls.call import HandlerCall
 

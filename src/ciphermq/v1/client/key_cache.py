@@ -12,7 +12,7 @@ from collections.abc import Callable, Coroutine
 from typing import Any, Final
 
 from ciphermq._common import limits
-from ciphermq._common.threads import in_thread
+from ciphermq._common.process.threads import in_thread
 from ciphermq.client.connection.fetch_cache import FetchCache
 from ciphermq.client.identity.trust import TrustFile
 from ciphermq.errors import (

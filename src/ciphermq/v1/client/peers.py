@@ -16,7 +16,7 @@ from datetime import UTC, datetime
 from typing import Final
 
 from ciphermq._common import limits
-from ciphermq._common.threads import in_thread
+from ciphermq._common.process.threads import in_thread
 from ciphermq.client.connection.backoff import Backoff
 from ciphermq.client.context import ClientContext
 from ciphermq.client.sending.outgoing import outgoing_message

@@ -12,7 +12,7 @@ from typing import Any, Final, Protocol
 from cryptography import x509
 
 from ciphermq._common import limits
-from ciphermq._common.threads import in_thread
+from ciphermq._common.process.threads import in_thread
 from ciphermq.crypto.keystore import formats
 from ciphermq.crypto.pki import names
 from ciphermq.errors import ConfigError, IdentityError

@@ -16,7 +16,7 @@ from typing import Any, Final, Self
 
 import zmq
 from ciphermq._common import limits
-from ciphermq._common.process_mark import this_process
+from ciphermq._common.process.process_mark import this_process
 from ciphermq.errors import UsageError
 from ciphermq.transport.forking import leave_to_parent, why_closed
 from ciphermq.zmq.protocol import limits as zmq_limits

@@ -25,7 +25,7 @@ from typing import Any, Final, Protocol
 
 import zmq
 from ciphermq._common import limits
-from ciphermq._common.process_mark import PerProcess
+from ciphermq._common.process.process_mark import PerProcess
 from ciphermq._common.telemetry.logger import get_logger
 from ciphermq.zmq.sockets.socket_io import End
 

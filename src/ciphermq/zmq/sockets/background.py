@@ -23,9 +23,9 @@ from collections.abc import Callable
 from typing import Any, Final
 
 import zmq
-from ciphermq._common import uwsgi
 from ciphermq._common.background import surviving
-from ciphermq._common.process_mark import this_process
+from ciphermq._common.process import uwsgi
+from ciphermq._common.process.process_mark import this_process
 from ciphermq._common.telemetry.logger import get_logger
 from ciphermq.errors import UsageError
 from ciphermq.transport.forking import leave_to_parent, why_closed

@@ -16,8 +16,8 @@ import threading
 from typing import Final
 
 import zmq
-from ciphermq._common import greenlets
-from ciphermq._common.process_mark import this_process
+from ciphermq._common.process import greenlets
+from ciphermq._common.process.process_mark import this_process
 from ciphermq.errors import UsageError
 from ciphermq.transport.forking import forked
 from ciphermq.zmq.sockets.socket_io import has_input

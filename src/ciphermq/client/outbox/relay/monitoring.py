@@ -12,10 +12,11 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from typing import Any, Final, Protocol
 
-from ciphermq._common import clock, threads
+from ciphermq._common import clock
 from ciphermq._common.clock import now_ms
 from ciphermq._common.http.metrics import Family, Values, render
 from ciphermq._common.http.probes import serving_probes
+from ciphermq._common.process import threads
 from ciphermq.client.outbox.status import OutboxStatus, read_status
 from ciphermq.client.outbox.store import OutboxStore
 from ciphermq.errors import StoreError

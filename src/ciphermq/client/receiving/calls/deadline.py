@@ -7,7 +7,8 @@ import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from ciphermq._common import clock, debugger
+from ciphermq._common import clock
+from ciphermq._common.process import debugger
 
 
 class CallDeadline:

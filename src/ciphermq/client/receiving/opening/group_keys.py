@@ -20,8 +20,8 @@ from typing import Final, NamedTuple
 
 from ciphermq._common import limits
 from ciphermq._common.clock import now_ms
+from ciphermq._common.process.threads import in_thread
 from ciphermq._common.telemetry import get_logger
-from ciphermq._common.threads import in_thread
 from ciphermq.client.connection.fetch_cache import FetchCache
 from ciphermq.client.context import ClientContext
 from ciphermq.client.peer_keys.records import group_record

@@ -20,8 +20,8 @@ import msgspec
 from ciphermq._common import clock, limits
 from ciphermq._common.clock import now_ms
 from ciphermq._common.decoding import UNDECODABLE
+from ciphermq._common.process.threads import in_thread
 from ciphermq._common.telemetry import get_logger
-from ciphermq._common.threads import in_thread
 from ciphermq.client.context import ClientContext
 from ciphermq.client.peer_keys.key_cache import KeyCache
 from ciphermq.client.receiving.acks import DeliveryInfo

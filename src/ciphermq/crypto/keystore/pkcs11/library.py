@@ -20,7 +20,7 @@ from typing import Any, Final
 
 from pkcs11 import _pkcs11, exceptions
 
-from ciphermq._common.process_mark import ProcessMark, this_process
+from ciphermq._common.process.process_mark import ProcessMark, this_process
 from ciphermq.errors import PinError, TokenAway, TokenError
 
 MODULE_VARIABLE: Final = "CIPHERMQ_PKCS11_MODULE"

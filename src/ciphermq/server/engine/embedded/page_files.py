@@ -20,7 +20,7 @@ from pathlib import Path
 from typing import Final, TypeVar
 from zlib import crc32
 
-from ciphermq._common import threads
+from ciphermq._common.process import threads
 from ciphermq._common.telemetry import get_logger
 from ciphermq.errors import Unavailable
 from ciphermq.server.broker.page_format import PageRef

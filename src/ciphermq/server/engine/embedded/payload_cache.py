@@ -11,7 +11,8 @@ import errno
 from collections import OrderedDict
 from typing import Final
 
-from ciphermq._common import clock, limits, threads
+from ciphermq._common import clock, limits
+from ciphermq._common.process import threads
 from ciphermq.errors import PayloadDamaged, SegmentDropped, Unavailable
 from ciphermq.server.broker.queues import StoredBatch
 from ciphermq.server.engine.delivery_queue import Callback

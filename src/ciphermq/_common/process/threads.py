@@ -26,7 +26,7 @@ from typing import Any, Final, ParamSpec, TypeVar
 from weakref import WeakSet
 
 from ciphermq._common import clock
-from ciphermq._common.process_mark import PerProcess
+from ciphermq._common.process.process_mark import PerProcess
 
 __all__ = [
     "Condition",

@@ -1,0 +1,1 @@
+"""What belongs to the whole process: forks, signals, threads and the debugger."""
