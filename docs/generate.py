@@ -24,8 +24,8 @@ from ciphermq.proxy.control.parser import KINDS
 from ciphermq.proxy.model import ProxyTimeouts
 from ciphermq.proxy.stats import counts as statistics
 from ciphermq.proxy.stats import metrics
-from ciphermq.server import metrics as broker_metrics
-from ciphermq.server.metrics import HTTP_METRIC_QUEUES
+from ciphermq.server.monitoring import metrics as broker_metrics
+from ciphermq.server.monitoring.metrics import HTTP_METRIC_QUEUES
 from ciphermq.server.settings.server import sections
 from ciphermq.server.settings.values import Address
 

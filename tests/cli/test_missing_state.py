@@ -28,7 +28,7 @@ from ciphermq.errors import CatalogError, CipherMQError, ConfigError, JournalDam
 from ciphermq.protocol.topology import QueueSpec
 from ciphermq.server.engine.embedded import EmbeddedEngine, EmbeddedOptions, StoreOptions
 from ciphermq.server.journal import removal
-from ciphermq.server.logs import start_logging
+from ciphermq.server.monitoring.logs import start_logging
 from ciphermq.server.settings import check_files, load_server_settings
 from ciphermq.server.storage import marker
 from ciphermq.server.storage.inspection import check_before_start

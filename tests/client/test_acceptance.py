@@ -14,8 +14,8 @@ from ciphermq.client.receiving.opening.acceptance import Acceptance
 from ciphermq.errors import BatchTooLarge, Unavailable, UsageError
 from ciphermq.protocol.grouprecord import GroupMember
 from ciphermq.protocol.message import REPLY_HEADER, REQUEST_HEADER
-from ciphermq.server.consuming import ConsumerHandler
-from ciphermq.server.key_directory import KeyDirectory
+from ciphermq.server.keys.key_directory import KeyDirectory
+from ciphermq.server.sessions.consuming import ConsumerHandler
 from ciphermq.testing import TemporaryBroker
 from support.queues.broker import Broker
 from support.queues.deployment import Deployment

@@ -6,7 +6,7 @@ import asyncio
 from types import SimpleNamespace
 
 from ciphermq.client.receiving import settlements
-from ciphermq.server import audit_entries
+from ciphermq.server.sessions import audit_entries
 from ciphermq.service.attempt_counts import FirstDeadLetter
 from ciphermq.service.calls import dead_letter_check
 from ciphermq.service.calls.borrowed_loop import BorrowedLoop

@@ -31,7 +31,7 @@ from ciphermq.errors import (
 from ciphermq.protocol import grouprecord, keyrecord
 from ciphermq.protocol.grouprecord import GroupRecord
 from ciphermq.protocol.suites import Suite
-from ciphermq.server.key_directory import KeyDirectory
+from ciphermq.server.keys.key_directory import KeyDirectory
 from support.queues.broker import Broker
 from support.queues.deployment import Deployment, now_ms
 from support.queues.retries import without_retries

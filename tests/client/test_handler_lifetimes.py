@@ -17,7 +17,7 @@ from ciphermq import Client, Message, Requeue
 from ciphermq.cli.messages.grouping import run_until_idle
 from ciphermq.errors import UsageError, WaitTimeout
 from ciphermq.protocol.cmq2.frames import Ok
-from ciphermq.server.consuming import ConsumerHandler
+from ciphermq.server.sessions.consuming import ConsumerHandler
 from client.helpers.handler_worker import Worker, kind, send, take, url, worker
 from support.queues.broker import Broker
 from support.queues.engines import client_only

@@ -15,7 +15,7 @@ from ciphermq.cli.common.connecting import load_identity
 from ciphermq.cli.common.connection_options import ConnectionOptions
 from ciphermq.client import connect, maintenance
 from ciphermq.server.assembly import assemble
-from ciphermq.server.metrics import client_alerts
+from ciphermq.server.monitoring.metrics import client_alerts
 from ciphermq.server.settings import load_server_settings
 from support.queues.broker import TIMEOUT, Broker
 from support.queues.deployment import Deployment

@@ -32,7 +32,7 @@ from ciphermq.errors import (
 )
 from ciphermq.protocol import keyrecord
 from ciphermq.protocol.cmq2 import frames
-from ciphermq.server.metrics import client_alerts
+from ciphermq.server.monitoring.metrics import client_alerts
 from support.machine.mounts import DATA, Volume, project, secret_of, volume
 from support.queues.broker import Broker, running_broker
 from support.queues.deployment import Deployment, make_deployment, now_ms

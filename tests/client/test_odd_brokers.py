@@ -20,7 +20,7 @@ from ciphermq.errors import (
 )
 from ciphermq.protocol.cmq2 import frames
 from ciphermq.protocol.cmq2.frames import Frame
-from ciphermq.server import tls_state
+from ciphermq.server.certificates import tls_state
 from ciphermq.server.settings import load_server_settings
 from ciphermq.testing.processes import free_port
 from ciphermq.transport.frame_connection import FrameConnection

@@ -16,7 +16,7 @@ from ciphermq.client import Client, Inbox
 from ciphermq.errors import NotFound
 from ciphermq.protocol import ids
 from ciphermq.protocol.cmq2.frames import Nack
-from ciphermq.server.consuming import ConsumerHandler
+from ciphermq.server.sessions.consuming import ConsumerHandler
 from support.queues.broker import Broker
 from support.queues.deployment import now_ms
 from support.sql.pruning import prune_in_the_past

@@ -12,7 +12,7 @@ from ciphermq.errors import AccessRefused, ConnectionLost
 from ciphermq.protocol.cmq2.frames import Sealed
 from ciphermq.protocol.envelope import Header, read_header
 from ciphermq.protocol.payload import parse_queue
-from ciphermq.server.publishing import PublishHandler
+from ciphermq.server.sessions.publishing import PublishHandler
 from support.machine.lossy_proxy import LossyProxy
 from support.queues.broker import Broker
 from support.queues.clients import Join

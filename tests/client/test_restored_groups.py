@@ -10,7 +10,7 @@ import pytest
 from ciphermq.cli.broker import archive
 from ciphermq.errors import StoreError, Unavailable
 from ciphermq.protocol import grouprecord
-from ciphermq.server.restored_groups import RESTORED_GROUPS
+from ciphermq.server.keys.restored_groups import RESTORED_GROUPS
 from support.queues.broker import running_broker
 from support.queues.deployment import now_ms
 

@@ -160,7 +160,8 @@ async def test_an_older_broker_gets_only_what_it_takes(
 ) -> None:
     await broker.stop()
     monkeypatch.setattr(
-        "ciphermq.server.session.Hello", lambda **members: Hello(**members | {"max_plaintext": 0})
+        "ciphermq.server.sessions.session.Hello",
+        lambda **members: Hello(**members | {"max_plaintext": 0}),
     )
     sender = alice.sender("bob")
     waiting = asyncio.create_task(sender.send(large := bytes(limits.MIB)))

@@ -23,8 +23,8 @@ from ciphermq.client.receiving.inbox_base import too_old
 from ciphermq.client.renewal_agent import run_once
 from ciphermq.crypto.pki import crl_file, renewing
 from ciphermq.errors import CertificateError, CipherMQError, ClockWrong, KeyRecordRevoked, TlsFailed
+from ciphermq.server.certificates.tls_reload import TlsReloader
 from ciphermq.server.settings import load_server_settings
-from ciphermq.server.tls_reload import TlsReloader
 from support.machine.mounts import project, secret_of
 from support.machine.passing_days import Calendar, calendar
 from support.queues.broker import Broker, running_broker

@@ -29,7 +29,7 @@ from ciphermq.errors import (
 )
 from ciphermq.protocol.cmq2.frames import CrlGet, Hello, Ping
 from ciphermq.server.assembly import assemble, check_dates
-from ciphermq.server.crl_cache import CRL_CACHE
+from ciphermq.server.certificates.crl_cache import CRL_CACHE
 from ciphermq.server.server import Server
 from ciphermq.server.settings import load_server_settings
 from ciphermq.testing.processes import free_port

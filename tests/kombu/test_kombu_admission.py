@@ -18,7 +18,7 @@ from ciphermq.client.receiving.consuming.deliveries import BrokerDelivery
 from ciphermq.kombu import admission
 from ciphermq.protocol import ids
 from ciphermq.protocol.topology import DeadInfo
-from ciphermq.server.consuming import ConsumerHandler
+from ciphermq.server.sessions.consuming import ConsumerHandler
 from kombu import Connection, Consumer, Exchange, Producer, Queue
 from support.queues.broker import Broker
 from support.queues.deployment import Deployment

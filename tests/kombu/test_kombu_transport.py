@@ -19,7 +19,7 @@ from ciphermq.errors import ConnectFailed, IdentityNotFound, Unavailable, Unrout
 from ciphermq.kombu.connection import ConnectionSettings, read_settings
 from ciphermq.protocol.cmq2.frames import Sealed
 from ciphermq.protocol.envelope import Header
-from ciphermq.server.publishing import PublishHandler
+from ciphermq.server.sessions.publishing import PublishHandler
 from ciphermq.testing.processes import free_port
 from kombu import Connection, Consumer, Exchange, Producer, Queue
 from support.queues.background import background_broker

@@ -47,7 +47,7 @@ RULES = (
             "_common/process/forking.py",  # its thread runs only in a forked child
             "client/sync/",
             "crypto/keystore/pkcs11/",
-            "server/logs.py",
+            "server/monitoring/logs.py",
         ),
     ),
     Rule(r"random\..*|uuid\.uuid\d", "chance.jitter or chance.ids", ("_common/chance.py",)),
@@ -59,7 +59,7 @@ RULES = (
             # Not simulated:
             "_common/http/",
             "_common/systemd.py",  # opens a socket only under systemd
-            "server/peer_location.py",  # asks for a route, and sends nothing
+            "server/sessions/peer_location.py",  # asks for a route, and sends nothing
         ),
     ),
 )

@@ -14,7 +14,7 @@ from ciphermq.client.database.operations import query
 from ciphermq.client.outbox.relay.active_relay import ActiveRelay
 from ciphermq.errors import AccessRefused, NotFound
 from ciphermq.protocol import grouprecord
-from ciphermq.server.key_directory import KeyDirectory
+from ciphermq.server.keys.key_directory import KeyDirectory
 from support.queues.services import Order, bill, billing_service, place
 from support.user import runbooks
 from support.waiting import until

@@ -25,7 +25,7 @@ from ciphermq.client.receiving.calls import handling
 from ciphermq.errors import InboxError, StoreError
 from ciphermq.protocol.cmq2.frames import FrameType
 from ciphermq.server.engine.embedded.engine import EmbeddedEngine
-from ciphermq.server.session import Session
+from ciphermq.server.sessions.session import Session
 from ciphermq.service.outages import is_temporary
 from ciphermq.transport.acceptor import ConnectionAcceptor
 from service.helpers.tenancy import ALERT, SILENCE, ProviderProxy, refusal, tenant_on

@@ -17,10 +17,14 @@ _PACKAGE: Final = Path(__file__).resolve().parents[2] / "src" / "ciphermq"
 _MEASURED: Final = ("client", "server")
 _LEFT_OUT: Final = {
     "PostgreSQL": ("server/catalog/postgres*",),
-    "HTTP and metrics": ("server/web.py", "server/page/*", "server/metrics.py"),
+    "HTTP and metrics": (
+        "server/monitoring/web.py",
+        "server/page/*",
+        "server/monitoring/metrics.py",
+    ),
     "settings files and start-up": (
         *("server/settings/*", "server/assembly.py", "server/catalog/configured.py"),
-        *("server/logs.py", "server/open_files.py", "client/identity/lookup.py"),
+        *("server/monitoring/logs.py", "server/open_files.py", "client/identity/lookup.py"),
     ),
     "tokens": ("client/identity/tokens.py",),
     "the synchronous client": ("client/sync/*",),

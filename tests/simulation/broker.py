@@ -18,7 +18,7 @@ from ciphermq.server.catalog import AtRestKey, SqliteCatalog
 from ciphermq.server.engine.embedded import EmbeddedEngine, EmbeddedOptions, StoreOptions
 from ciphermq.server.engine.interface import Disk
 from ciphermq.server.server import Server
-from ciphermq.server.session import Session
+from ciphermq.server.sessions.session import Session
 from ciphermq.server.settings import ServerSettings, load_server_settings
 from ciphermq.transport.frame_connection import FrameConnection, OnFrame
 from ciphermq.transport.tls_connection import TlsConnection

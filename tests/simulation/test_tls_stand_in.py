@@ -15,7 +15,7 @@ from ciphermq._common.limits import DAY
 from ciphermq.crypto.pki.authority import REVOCATION_LIST
 from ciphermq.errors import CertificateError
 from ciphermq.protocol.cmq2.rules import Role
-from ciphermq.server import tls_state
+from ciphermq.server.certificates import tls_state
 from ciphermq.server.settings import load_server_settings
 from ciphermq.transport import tls, tls_errors
 from ciphermq.transport.tls_pump import RECORD, TlsPump

@@ -18,11 +18,16 @@ from ciphermq.client.identity.identity import Identity
 from ciphermq.crypto.pki import crl_file, profiles
 from ciphermq.crypto.pki.crl import RevocationList
 from ciphermq.errors import BadRequest, RevocationListStale
-from ciphermq.server.crl_cache import CRL_CACHE, add_cached_crls, crl_cache_path, postdated_path
-from ciphermq.server.crl_intake import CrlIntake
+from ciphermq.server.certificates.crl_cache import (
+    CRL_CACHE,
+    add_cached_crls,
+    crl_cache_path,
+    postdated_path,
+)
+from ciphermq.server.certificates.crl_intake import CrlIntake
+from ciphermq.server.certificates.tls_reload import TlsReloader
+from ciphermq.server.certificates.tls_state import renewed_path
 from ciphermq.server.settings import load_server_settings
-from ciphermq.server.tls_reload import TlsReloader
-from ciphermq.server.tls_state import renewed_path
 from ciphermq.transport.revoked_peers import is_revoked
 from support.machine.mounts import project, secret_of
 from support.queues.deployment import Deployment, make_deployment, now_ms
@@ -57,7 +62,7 @@ def template(tmp_path_factory: pytest.TempPathFactory) -> Deployment:
 
 @pytest.fixture
 def made(template: Deployment, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Deployment:
-    monkeypatch.setattr("ciphermq.server.tls_reload._SETTLE", 0)
+    monkeypatch.setattr("ciphermq.server.certificates.tls_reload._SETTLE", 0)
     return template.copy(tmp_path / "deployment")
 
 

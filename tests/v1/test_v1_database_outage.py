@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from ciphermq._common.telemetry import OutageLog
-from ciphermq.server import outcomes
+from ciphermq.server.sessions import outcomes
 from ciphermq.v1.client_settings import ReceiverFile, load_client_file
 from ciphermq.v1.keys import V1Key
 from ciphermq.v1.programs import receiver

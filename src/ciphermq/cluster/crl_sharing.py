@@ -26,7 +26,7 @@ from ciphermq.cluster.catalog.crls import PostgresCrls
 from ciphermq.crypto.pki import crl_merge
 from ciphermq.crypto.pki.crl import RevocationList
 from ciphermq.errors import CatalogError, ReceiverFault, RevocationListStale
-from ciphermq.server.tls_reload import TlsReloader
+from ciphermq.server.certificates.tls_reload import TlsReloader
 
 SHARED_CRL_POLL: Final = 1.0  # limit
 """How often a broker compares its CRLs with those in PostgreSQL. Each comparison costs one query,

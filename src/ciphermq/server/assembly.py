@@ -8,10 +8,10 @@ from ciphermq._common import disk, limits
 from ciphermq._common.clock import now_ms
 from ciphermq._common.telemetry import get_logger
 from ciphermq.errors import ConfigError
-from ciphermq.server import crl_cache, tls_state
 from ciphermq.server.broker import BrokerLimits
 from ciphermq.server.catalog import Catalog, PostgresCatalog
 from ciphermq.server.catalog.configured import configured_catalog
+from ciphermq.server.certificates import crl_cache, tls_state
 from ciphermq.server.cluster_extension import (
     RABBITMQ_ENGINE,
     EngineParts,
@@ -24,7 +24,7 @@ from ciphermq.server.cluster_extension import (
 from ciphermq.server.cluster_parts import ClusterParts
 from ciphermq.server.engine.embedded import EmbeddedEngine, EmbeddedOptions, StoreOptions
 from ciphermq.server.engine.embedded.journal_store import SpaceLender
-from ciphermq.server.logs import Logging
+from ciphermq.server.monitoring.logs import Logging
 from ciphermq.server.server import Server
 from ciphermq.server.settings import ServerSettings
 from ciphermq.server.storage.move_note import MoveFile

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import Protocol
 
 from ciphermq._common.http.metrics import Values
-from ciphermq.server.tls_reload import TlsReloader
+from ciphermq.server.certificates.tls_reload import TlsReloader
 
 
 class ClusterMonitor(Protocol):
@@ -28,7 +28,7 @@ class ClusterMonitor(Protocol):
         """Return a sentence for each fault that an operator must correct."""
 
     def metrics(self) -> Mapping[str, Values]:
-        """Return the cluster's metrics, keyed by their names in `ciphermq.server.metrics`."""
+        """Return the cluster's metrics, keyed by their names in `monitoring.metrics`."""
 
     async def watch(self) -> None:
         """Keep warnings and metrics current, until cancelled."""

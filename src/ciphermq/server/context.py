@@ -30,10 +30,10 @@ from ciphermq.server.access.policy import (
 from ciphermq.server.access.refusal_log import RefusalLog
 from ciphermq.server.backpressure import Backpressure
 from ciphermq.server.catalog.interface import Catalog
+from ciphermq.server.certificates.crl_intake import CrlIntake
 from ciphermq.server.client_session import ClientSession
-from ciphermq.server.crl_intake import CrlIntake
 from ciphermq.server.engine.interface import Engine
-from ciphermq.server.key_directory import KeyDirectory
+from ciphermq.server.keys.key_directory import KeyDirectory
 from ciphermq.server.lost_names import LostNames
 from ciphermq.server.renewal.desk import RenewalDesk
 from ciphermq.server.reply_queues import ReplyQueues

@@ -30,32 +30,32 @@ from ciphermq.server.access.policy import Access
 from ciphermq.server.access.reload import AccessReloader, describe
 from ciphermq.server.backpressure import Backpressure
 from ciphermq.server.catalog.interface import Catalog
-from ciphermq.server.certificate_expiry import end_expired_sessions
-from ciphermq.server.client_failover import ClientFailover
+from ciphermq.server.certificates.crl_cache import CRL_CACHE, copy_paths, crl_cache_path
+from ciphermq.server.certificates.crl_intake import CrlIntake
+from ciphermq.server.certificates.tls_reload import TlsReloader
+from ciphermq.server.certificates.tls_state import renewed_path
 from ciphermq.server.client_session import ClientSession
 from ciphermq.server.cluster_parts import ClusterParts
 from ciphermq.server.context import PROTOCOLS, RECHECK_SLICE, ServerContext
-from ciphermq.server.crl_cache import CRL_CACHE, copy_paths, crl_cache_path
-from ciphermq.server.crl_intake import CrlIntake
 from ciphermq.server.engine.interface import Engine
-from ciphermq.server.key_directory import KeyDirectory
+from ciphermq.server.keys.key_directory import KeyDirectory
 from ciphermq.server.lost_names import LostNames
+from ciphermq.server.monitoring.warnings import store_warnings
+from ciphermq.server.monitoring.web import Web
 from ciphermq.server.open_files import allow_all_open_files, connections_possible
 from ciphermq.server.renewal.desk import RenewalDesk
 from ciphermq.server.renewal.own_certificate import OwnCertificate
 from ciphermq.server.renewal.service import RenewalService
 from ciphermq.server.reply_queues import ReplyQueues
-from ciphermq.server.session import Session
+from ciphermq.server.sessions.certificate_expiry import end_expired_sessions
+from ciphermq.server.sessions.client_failover import ClientFailover
+from ciphermq.server.sessions.session import Session
 from ciphermq.server.settings import ServerSettings
 from ciphermq.server.settings.connections import rabbitmq_warnings
 from ciphermq.server.settings.ineffective import ineffective_settings
 from ciphermq.server.storage.marker import last_loss
 from ciphermq.server.storage.move_note import MoveFile
-from ciphermq.server.tls_reload import TlsReloader
-from ciphermq.server.tls_state import renewed_path
 from ciphermq.server.transient import TransientQueues
-from ciphermq.server.warnings import store_warnings
-from ciphermq.server.web import Web
 from ciphermq.transport import address, tls
 from ciphermq.transport.address import HostPort
 from ciphermq.transport.extensions import TRANSPORTS, TransportListener

@@ -17,7 +17,7 @@ import pytest
 
 from ciphermq._common.telemetry import Counters, get_logger
 from ciphermq.errors import ConfigError
-from ciphermq.server.logs import Logging, start_logging
+from ciphermq.server.monitoring.logs import Logging, start_logging
 from ciphermq.server.settings import LoggingSection
 
 
@@ -165,7 +165,7 @@ def test_files_are_rotated_by_size(tmp_path: Path) -> None:
 def test_a_stalled_log_costs_lines_and_no_time(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, admitted_by: str
 ) -> None:
-    monkeypatch.setattr("ciphermq.server.logs.LOG_QUEUE", 10)
+    monkeypatch.setattr("ciphermq.server.monitoring.logs.LOG_QUEUE", 10)
     let_go = threading.Event()
 
     class Stalled(io.StringIO):
@@ -191,7 +191,7 @@ def test_a_stalled_log_costs_lines_and_no_time(
 def test_what_waits_for_a_slow_log_is_written_before_the_end(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("ciphermq.server.logs.LOG_QUEUE", 10)
+    monkeypatch.setattr("ciphermq.server.monitoring.logs.LOG_QUEUE", 10)
     let_go = threading.Event()
 
     class Stalled(io.StringIO):

@@ -23,7 +23,7 @@ from ciphermq._common.telemetry.message_log import (
     MessageEvent,
     MessageLog,
 )
-from ciphermq.server.logs import JsonFormatter, Logging, start_logging
+from ciphermq.server.monitoring.logs import JsonFormatter, Logging, start_logging
 from ciphermq.server.settings import LoggingSection
 
 texts = st.text(st.characters(codec="utf-8"), max_size=30) | st.text(
@@ -134,7 +134,7 @@ async def test_files_are_rotated_by_their_size(tmp_path: Path) -> None:
 async def test_a_stalled_disk_costs_lines_and_no_time(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("ciphermq.server.logs.LOG_NOTES", 2000)
+    monkeypatch.setattr("ciphermq.server.monitoring.logs.LOG_NOTES", 2000)
     stalled, begun = threading.Event(), threading.Event()
     real = JsonFormatter.format
 

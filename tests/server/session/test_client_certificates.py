@@ -17,7 +17,7 @@ from ciphermq.crypto.pki.dates import DAY_MS
 from ciphermq.errors import CatalogError
 from ciphermq.protocol.cmq2.frames import KeyPut, Status
 from ciphermq.protocol.suites import Suite
-from ciphermq.server import client_certificates
+from ciphermq.server.certificates import client_certificates
 from ciphermq.server.settings.values import Address
 from support.queues.deployment import Deployment, make_deployment, now_ms
 from support.queues.server_rig import Rig, http_client

@@ -11,10 +11,10 @@ from pathlib import Path
 import pytest
 
 from ciphermq.crypto.pki.dates import DAY_MS
-from ciphermq.server.readiness import why_tls_refuses_all
+from ciphermq.server.certificates.readiness import why_tls_refuses_all
+from ciphermq.server.certificates.tls_state import TlsState, load
 from ciphermq.server.settings import TlsSection
 from ciphermq.server.settings.values import Address
-from ciphermq.server.tls_state import TlsState, load
 from ciphermq.transport.tls import client_context
 from ciphermq.transport.tls_pump import TlsPump
 from support.queues.deployment import make_deployment

@@ -13,7 +13,7 @@ from ciphermq.protocol.cmq2.frames import (
     List,
 )
 from ciphermq.server.backpressure import Backpressure, ReadPause
-from ciphermq.server.session import Session
+from ciphermq.server.sessions.session import Session
 from ciphermq.transport.options import LinkOptions
 from support.queues.server_rig import Rig, batch
 
@@ -83,7 +83,7 @@ async def test_a_flood_is_held_back_and_loses_nothing(
 async def test_too_many_requests_at_once_are_answered_all(
     rig: Rig, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("ciphermq.server.session.MAX_REQUESTS_IN_FLIGHT", 4)
+    monkeypatch.setattr("ciphermq.server.sessions.session.MAX_REQUESTS_IN_FLIGHT", 4)
     alice = await rig.client("alice")
     asked = [alice.asking(List, what="queues") for _ in range(200)]
     assert await asyncio.gather(*asked) == [[]] * 200

@@ -11,7 +11,7 @@ import pytest
 
 from ciphermq.errors import BadRequest, CipherMQError, Unavailable
 from ciphermq.protocol.cmq2.frames import Declare, Fetch, Hello, Reconnect, Status
-from ciphermq.server.peer_location import is_on_another_machine
+from ciphermq.server.sessions.peer_location import is_on_another_machine
 from ciphermq.testing.processes import free_port
 from ciphermq.transport.dialler import dial
 from support.queues.deployment import make_deployment
@@ -109,7 +109,7 @@ async def test_a_client_on_another_machine_confirms_a_jump(
     await alice.ask(Declare, queue={"name": "q"})
     assert not await alice.send(batch(to="q", expires_ms=now_ms() + 600_000))
     monkeypatch.setattr(clock, "_system", lambda: now_ms() + MONTH * 1000)
-    monkeypatch.setattr("ciphermq.server.session.is_on_another_machine", lambda _: True)
+    monkeypatch.setattr("ciphermq.server.sessions.session.is_on_another_machine", lambda _: True)
     await rig.broker.until(lambda _: clock.jumps > 0)
     await rig.client("bob", hello=Hello(now_ms=now_ms() + MONTH * 1000))
     await rig.broker.until(lambda broker: broker.queue("dead.q") == (1, 0))

@@ -22,7 +22,7 @@ from ciphermq.crypto.pki import keyfile
 from ciphermq.crypto.pki.authority import Authority
 from ciphermq.errors import AccessRefused, TlsFailed
 from ciphermq.protocol.cmq2.frames import Close, Consume, Declare, Frame, Ping, Status
-from ciphermq.server import tls_reload
+from ciphermq.server.certificates import tls_reload
 from support.queues.deployment import Deployment, make_deployment
 from support.queues.server_rig import Client, Rig, batch, now_ms
 from support.security.odd_certificates import DAY_MS

@@ -14,8 +14,8 @@ from prometheus_client.parser import text_string_to_metric_families
 from ciphermq._common import limits
 from ciphermq.protocol.cmq2.frames import Consume, Declare, List, Nack
 from ciphermq.protocol.topology import QueueSpec
-from ciphermq.server import metrics
 from ciphermq.server.journal import Journal
+from ciphermq.server.monitoring import metrics
 from ciphermq.server.settings.values import Address
 from support.queues.broker import Broker
 from support.queues.server_rig import Rig, batch, http_client
@@ -100,7 +100,7 @@ async def test_the_metrics_tell_what_happened(start: Callable) -> None:
 async def test_queues_are_named_within_a_bound_or_not_at_all(
     start: Callable, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("ciphermq.server.metrics.HTTP_METRIC_QUEUES", 5)
+    monkeypatch.setattr("ciphermq.server.monitoring.metrics.HTTP_METRIC_QUEUES", 5)
     monkeypatch.setattr(limits, "HTTP_METRIC_SLICE", 3)
     rig: Rig = await start(http=ANYWHERE)
     for number in range(8):

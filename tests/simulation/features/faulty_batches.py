@@ -38,7 +38,7 @@ from ciphermq.protocol.cmq2 import frames
 from ciphermq.protocol.cmq2.frames import Frame
 from ciphermq.protocol.message import REPLY_HEADER, REQUEST_HEADER
 from ciphermq.server.engine.interface import PublishRequest
-from ciphermq.server.outcomes import ignore_outcome, when_done
+from ciphermq.server.sessions.outcomes import ignore_outcome, when_done
 from simulation.applications import Application
 from simulation.broker import TappedConnection
 from simulation.features import _forgery

@@ -32,7 +32,7 @@ from ciphermq.errors import (
     StoreError,
     UsageError,
 )
-from ciphermq.server.restored_groups import RESTORED_GROUPS
+from ciphermq.server.keys.restored_groups import RESTORED_GROUPS
 from ciphermq.server.settings import load_server_settings
 from simulation.applications import Application, idle
 from simulation.checkers import each_effect_happens_once_with_an_inbox

@@ -21,9 +21,9 @@ from ciphermq.errors import CipherMQError
 from ciphermq.protocol.cmq2.frames import ConfirmFrame, ConfirmKind, Frame, PublishFrame, Return
 from ciphermq.protocol.envelope import read_header
 from ciphermq.server.catalog.copying import copy_catalog
-from ciphermq.server.crl_cache import CRL_CACHE
+from ciphermq.server.certificates.crl_cache import CRL_CACHE
 from ciphermq.server.journal import OsFiles, backup
-from ciphermq.server.restored_groups import mark_restored
+from ciphermq.server.keys.restored_groups import mark_restored
 from simulation.broker import TappedConnection
 from simulation.checkers import a_confirmed_message_is_not_lost
 from simulation.features import Feature

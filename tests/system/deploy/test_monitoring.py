@@ -13,7 +13,7 @@ import pytest
 from ciphermq import sync
 from ciphermq._common.http.metrics import full_name, render
 from ciphermq.client.outbox.relay import monitoring as relay
-from ciphermq.server import metrics as broker
+from ciphermq.server.monitoring import metrics as broker
 from ciphermq.server.settings.values import Address
 from ciphermq.service import metrics as service
 from ciphermq.testing.processes import free_port

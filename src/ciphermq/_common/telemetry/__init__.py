@@ -1,6 +1,6 @@
 """Logging and counters, in a package that every other one can import.
 
-A process that should write log files calls `ciphermq.server.logs.start_logging`.
+A process that should write log files calls `ciphermq.server.monitoring.logs.start_logging`.
 """
 
 from __future__ import annotations

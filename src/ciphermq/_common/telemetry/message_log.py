@@ -205,7 +205,7 @@ _encode: Final = msgspec.json.Encoder().encode_lines
 
 
 def lines(notes: Sequence[MessageEvent]) -> str:
-    """Format each event as a line of JSON, as `ciphermq.server.logs` describes it.
+    """Format each event as a line of JSON, as `ciphermq.server.monitoring.logs` describes it.
 
     The last line has no line feed.
     """

@@ -243,7 +243,7 @@ def start_empty(
 
 
 def _warn_of_lost_crls(storage: BrokerStorage) -> None:
-    from ciphermq.server.crl_cache import crl_cache_path
+    from ciphermq.server.certificates.crl_cache import crl_cache_path
 
     settings = storage.settings
     if settings is None or settings.tls.crl_path is None:

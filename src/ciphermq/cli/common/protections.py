@@ -15,8 +15,8 @@ from ciphermq.errors import RevocationListStale
 if TYPE_CHECKING:
     from cryptography import x509
 
+    from ciphermq.server.certificates.tls_state import TlsState
     from ciphermq.server.settings import ServerSettings
-    from ciphermq.server.tls_state import TlsState
 
 _SHORT_CERTIFICATE_DAYS: Final = 90
 _SHORT_CRL_DAYS: Final = 14

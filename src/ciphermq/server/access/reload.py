@@ -24,7 +24,7 @@ from ciphermq.errors import ConfigError
 from ciphermq.server.access.narrowing import narrowings
 from ciphermq.server.access.policy import Access, format_rule
 from ciphermq.server.access.widening import widenings
-from ciphermq.server.reloader import Reloader, Stamp, stamp
+from ciphermq.server.certificates.reloader import Reloader, Stamp, stamp
 from ciphermq.server.settings import AccessSection, ServerSettings, load_server_settings
 from ciphermq.server.settings.loader import has_section
 from ciphermq.server.settings.server import sections

@@ -11,10 +11,10 @@ from msgspec.structs import replace
 from ciphermq._common.http.paging import TableField, paged_table
 from ciphermq._common.http.views import Column, PageView, Table
 from ciphermq.protocol.ids import group_owner
-from ciphermq.server.client_certificates import ClientCertificates, MonitoredClient
+from ciphermq.server.certificates.client_certificates import ClientCertificates, MonitoredClient
+from ciphermq.server.certificates.tls_reload import TlsReloader
 from ciphermq.server.context import ServerContext
 from ciphermq.server.page.scanning import matching, slices
-from ciphermq.server.tls_reload import TlsReloader
 
 _CONNECTION: Final[list[TableField[dict[str, Any]]]] = [
     TableField("address", itemgetter("peer")),

@@ -10,15 +10,15 @@ from typing import Final
 from ciphermq._common.http.site import History
 from ciphermq._common.http.views import Act, Chart, Figure, MakeView, PageView
 from ciphermq.protocol.topology import QueueInfo
-from ciphermq.server.client_certificates import ClientCertificates
+from ciphermq.server.certificates.client_certificates import ClientCertificates
+from ciphermq.server.certificates.tls_reload import TlsReloader
 from ciphermq.server.cluster_parts import ClusterMonitor
 from ciphermq.server.context import ServerContext
 from ciphermq.server.engine.interface import Disk
+from ciphermq.server.monitoring.warnings import store_warnings
 from ciphermq.server.page import clients, exchanges
 from ciphermq.server.page.queues import QueueViews, dead_letters_in, has_row
 from ciphermq.server.page.scanning import find_queues, matching
-from ciphermq.server.tls_reload import TlsReloader
-from ciphermq.server.warnings import store_warnings
 from ciphermq.transport.acceptor import ConnectionAcceptor
 from ciphermq.version import __version__
 

@@ -25,7 +25,6 @@ from ciphermq.errors import CipherMQError, NotFound
 from ciphermq.protocol.cmq2.frames import Pause, Purge, Redrive, Request
 from ciphermq.protocol.ids import DEAD_PREFIX, message_id, receipt_queue_owner
 from ciphermq.protocol.topology import QueueInfo, QueueSpec
-from ciphermq.server.audit_entries import record_request
 from ciphermq.server.context import ServerContext
 from ciphermq.server.engine.interface import QueueState
 from ciphermq.server.engine.queue_state import DELAYED
@@ -33,6 +32,7 @@ from ciphermq.server.page.exchanges import bindings_of
 from ciphermq.server.page.queue_history import QueueHistory
 from ciphermq.server.page.scanning import find_queues, matching
 from ciphermq.server.requests import messages, topology
+from ciphermq.server.sessions.audit_entries import record_request
 
 T = TypeVar("T")
 

@@ -21,10 +21,10 @@ from ciphermq._common.telemetry import get_logger
 from ciphermq.crypto.keystore.signatures import FileSigner
 from ciphermq.crypto.pki import certificate_file, dates, keyfile, renewal_request
 from ciphermq.errors import CipherMQError
+from ciphermq.server.certificates.tls_reload import TlsReloader
+from ciphermq.server.certificates.tls_state import TlsState, first_certificate
 from ciphermq.server.renewal.desk import RenewalDesk
 from ciphermq.server.settings import TlsSection
-from ciphermq.server.tls_reload import TlsReloader
-from ciphermq.server.tls_state import TlsState, first_certificate
 
 SERVER_RENEWAL_POLL: Final = 60.0  # limit
 """Seconds between a server's checks for its renewed certificate, once the current certificate is in

@@ -13,12 +13,12 @@ from ciphermq.crypto.pki import dates, names
 from ciphermq.errors import AccessRefused, CertificateError, CipherMQError, Refused, Unavailable
 from ciphermq.protocol.cmq2 import frames
 from ciphermq.protocol.cmq2.frames import LARGEST_NUMBER, Frame, Hello, Request
+from ciphermq.server.certificates.tls_reload import TlsReloader
 from ciphermq.server.context import ServerContext
-from ciphermq.server.outcomes import to_refusal
 from ciphermq.server.renewal.admission import why_only_renewal
 from ciphermq.server.renewal.own_certificate import OwnCertificate
 from ciphermq.server.requests.handlers import HANDLERS
-from ciphermq.server.tls_reload import TlsReloader
+from ciphermq.server.sessions.outcomes import to_refusal
 from ciphermq.transport.frame_connection import FrameConnection
 from ciphermq.transport.listener import StartSession
 from ciphermq.transport.tls_connection import TlsConnection

@@ -21,7 +21,7 @@ from ciphermq.server.access.policy import Action
 from ciphermq.server.client_session import ListedConsumer
 from ciphermq.server.context import ServerContext
 from ciphermq.server.engine.interface import Delivery
-from ciphermq.server.outcomes import ignore_outcome, when_done
+from ciphermq.server.sessions.outcomes import ignore_outcome, when_done
 from ciphermq.v1 import message as v1
 from ciphermq.v1.connection import V1Connection
 from ciphermq.v1.protocol.messages import FixedReply, MessageReply

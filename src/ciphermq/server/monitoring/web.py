@@ -21,16 +21,16 @@ from ciphermq._common.http.server import HttpServer, Request, Response, text
 from ciphermq._common.http.site import Site
 from ciphermq._common.telemetry import get_logger
 from ciphermq.errors import ListenFailed, NotFound
-from ciphermq.server import metrics
 from ciphermq.server.access.policy import BROKER, Action
-from ciphermq.server.client_certificates import ClientCertificates
+from ciphermq.server.certificates.client_certificates import ClientCertificates
+from ciphermq.server.certificates.readiness import why_tls_refuses_all
+from ciphermq.server.certificates.tls_reload import TlsReloader
 from ciphermq.server.cluster_parts import ClusterMonitor
 from ciphermq.server.context import ServerContext
 from ciphermq.server.engine.interface import Disk
+from ciphermq.server.monitoring import metrics
 from ciphermq.server.page.page import BrokerPage
-from ciphermq.server.readiness import why_tls_refuses_all
 from ciphermq.server.settings.server import HttpSection
-from ciphermq.server.tls_reload import TlsReloader
 from ciphermq.transport.acceptor import ConnectionAcceptor
 from ciphermq.transport.address import HostPort, format_address
 

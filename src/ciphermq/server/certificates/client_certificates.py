@@ -28,8 +28,8 @@ from ciphermq.errors import CertificateError, CipherMQError
 from ciphermq.protocol import grouprecord, keyrecord
 from ciphermq.protocol.ids import group_owner
 from ciphermq.server.catalog.interface import KeyEntry
+from ciphermq.server.certificates.tls_reload import TlsReloader
 from ciphermq.server.context import ServerContext
-from ciphermq.server.tls_reload import TlsReloader
 from ciphermq.transport.tls_connection import TlsConnection
 
 MAX_CLIENTS: Final = 20_000

@@ -16,7 +16,7 @@ from ciphermq._common.telemetry import get_logger
 from ciphermq.crypto.pki.crl import RevocationList
 from ciphermq.errors import BadRequest, ReceiverFault
 from ciphermq.protocol.cmq2.frames import LARGEST_NUMBER
-from ciphermq.server.tls_reload import TlsReloader
+from ciphermq.server.certificates.tls_reload import TlsReloader
 
 _log = get_logger("server")
 

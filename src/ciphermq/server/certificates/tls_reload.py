@@ -35,15 +35,20 @@ from ciphermq.crypto.pki.crl import RevocationList
 from ciphermq.crypto.pki.tls import ignore_dates
 from ciphermq.crypto.pki.verify import ChainVerifier
 from ciphermq.errors import CipherMQError, IdentityError
-from ciphermq.server.crl_cache import CRL_CACHE, use_cached_crls, write_copy, write_set_aside
-from ciphermq.server.reloader import Reloader, Stamp, stamp
-from ciphermq.server.settings import TlsSection
-from ciphermq.server.tls_state import (
+from ciphermq.server.certificates.crl_cache import (
+    CRL_CACHE,
+    use_cached_crls,
+    write_copy,
+    write_set_aside,
+)
+from ciphermq.server.certificates.reloader import Reloader, Stamp, stamp
+from ciphermq.server.certificates.tls_state import (
     TlsState,
     certificate_in_use,
     load,
     make_context,
 )
+from ciphermq.server.settings import TlsSection
 
 _Stamps = tuple[Stamp | None, ...]
 

@@ -27,13 +27,13 @@ from ciphermq.protocol import v1_format
 from ciphermq.protocol.cmq2.frames import ConfirmKind, PublishFrame, Return, Sealed
 from ciphermq.protocol.envelope import Header, read_header
 from ciphermq.protocol.payload import parse_queue
-from ciphermq.server.audit_entries import record_refusal
 from ciphermq.server.backpressure import ReadPause
 from ciphermq.server.catalog.interface import Publication
-from ciphermq.server.confirms import ConfirmBatcher
 from ciphermq.server.context import ServerContext
 from ciphermq.server.engine.interface import Published, PublishRequest
-from ciphermq.server.outcomes import failure, when_done
+from ciphermq.server.sessions.audit_entries import record_refusal
+from ciphermq.server.sessions.confirms import ConfirmBatcher
+from ciphermq.server.sessions.outcomes import failure, when_done
 from ciphermq.transport.frame_connection import FrameConnection
 
 _SKEW_MS: Final = limits.CLOCK_SKEW * 1000

@@ -25,8 +25,8 @@ from ciphermq.errors import Refused, Unavailable
 from ciphermq.protocol.cmq2.frames import NO_CATALOG, Reconnect
 from ciphermq.server.cluster_parts import ClusterHealth
 from ciphermq.server.context import ServerContext
-from ciphermq.server.cut_off_session import CutOffSession, end_session
-from ciphermq.server.session import Session
+from ciphermq.server.sessions.cut_off_session import CutOffSession, end_session
+from ciphermq.server.sessions.session import Session
 from ciphermq.transport.frame_connection import FrameConnection
 from ciphermq.transport.tls_connection import TlsConnection
 

@@ -10,7 +10,7 @@ from ciphermq.errors import CipherMQError, Unavailable
 from ciphermq.protocol.cmq2.frames import Frame, FrameType, Hello
 from ciphermq.server.client_session import ClientSession
 from ciphermq.server.context import ServerContext
-from ciphermq.server.session import Session
+from ciphermq.server.sessions.session import Session
 from ciphermq.transport.frame_connection import FrameConnection
 
 _NO_QUEUES: Final = "the server is cut off from RabbitMQ; its log and /health/ready have the reason"

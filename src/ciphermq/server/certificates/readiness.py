@@ -7,7 +7,7 @@ from cryptography import x509
 from ciphermq.crypto.pki import dates, names
 from ciphermq.crypto.pki.crl import TIMER_STOPPED
 from ciphermq.errors import CertificateError
-from ciphermq.server.tls_state import TlsState
+from ciphermq.server.certificates.tls_state import TlsState
 
 _NEW_CERTIFICATE = "run `ciphermq ca server` where the CA is"
 _NEW_CRL = "run `ciphermq ca crl` where the CA is"

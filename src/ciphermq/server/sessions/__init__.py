@@ -1,0 +1,1 @@
+"""Serves one client's connection, from its first frame to its end."""
