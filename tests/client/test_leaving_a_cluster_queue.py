@@ -18,7 +18,7 @@ pytestmark = [
 
 @pytest.fixture(autouse=True)
 def only_the_test_leaves(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("ciphermq.cluster.engine.reader._LINGER", 3600.0)
+    monkeypatch.setattr("ciphermq.cluster.engine.reading.reader._LINGER", 3600.0)
 
 
 async def test_a_batch_in_back_off_is_returned_once(broker: Broker, bob: Client) -> None:
@@ -35,7 +35,7 @@ async def test_a_server_keeps_nothing_for_a_receiver_that_pauses(
     broker: Broker, bob: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Receivers at other servers must get the messages, and they must keep their order."""
-    monkeypatch.setattr("ciphermq.cluster.engine.reader._LINGER", 0.0)
+    monkeypatch.setattr("ciphermq.cluster.engine.reading.reader._LINGER", 0.0)
     sent = [str(number) for number in range(40)]
     for text in sent:
         await bob.sender("bob").send(text)

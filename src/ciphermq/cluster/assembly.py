@@ -67,8 +67,8 @@ class ClusterAssembly:
 
         options = cluster_options(section)
         from ciphermq.cluster.engine import RabbitEngine
-        from ciphermq.cluster.engine.management import configured_api
-        from ciphermq.cluster.engine.monitor import RabbitMonitor
+        from ciphermq.cluster.engine.monitoring.management import configured_api
+        from ciphermq.cluster.engine.monitoring.monitor import RabbitMonitor
 
         may_return = pending is not None or (note is not None and note.has_moved_back)
         engine = RabbitEngine(options, _topology(catalog), limits=limits, may_return=may_return)
@@ -93,13 +93,13 @@ class ClusterAssembly:
         Raises `ConfigError` if a server couldn't use these settings.
         """
         cluster_options(section)
-        from ciphermq.cluster.engine.management import configured_api
-        from ciphermq.cluster.engine.monitor import (
+        from ciphermq.cluster.engine.monitoring.management import configured_api
+        from ciphermq.cluster.engine.monitoring.monitor import (
             POLICIES_NOT_CHECKED,
             POLICIES_UNREADABLE,
             replica_warning,
         )
-        from ciphermq.cluster.engine.policies import read_hazards
+        from ciphermq.cluster.engine.monitoring.policies import read_hazards
 
         api = configured_api(section)
         # Without the management API, the policies can't be checked. Don't report that as a warning:

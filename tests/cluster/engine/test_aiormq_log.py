@@ -11,8 +11,8 @@ import pytest
 from aiormq import Connection
 from aiormq.exceptions import ChannelNotFoundEntity
 
-from ciphermq.cluster.engine.connections import FAILURES
-from ciphermq.cluster.engine.node_connection import NodeConnection
+from ciphermq.cluster.engine.nodes.connections import FAILURES
+from ciphermq.cluster.engine.nodes.node_connection import NodeConnection
 from support.rabbit.rabbitmq import Vhost
 from support.waiting import until_async
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from ciphermq.cluster.engine.order import ArrivalOrder
+from ciphermq.cluster.engine.publishing.order import ArrivalOrder
 
 pytestmark = pytest.mark.extended
 

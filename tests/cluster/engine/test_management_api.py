@@ -12,8 +12,8 @@ from pathlib import Path
 
 import pytest
 
-from ciphermq.cluster.engine import management
-from ciphermq.cluster.engine.policies import RabbitPolicy, read_hazards
+from ciphermq.cluster.engine.monitoring import management
+from ciphermq.cluster.engine.monitoring.policies import RabbitPolicy, read_hazards
 from ciphermq.errors import ClusterError, ConfigError
 from ciphermq.server.settings import EngineSection, ServerSettings, load_server_settings
 from ciphermq.server.settings.connections import rabbitmq_warnings

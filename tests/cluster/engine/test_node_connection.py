@@ -20,14 +20,14 @@ from pamqp.body import ContentBody
 from pamqp.commands import Basic, Connection
 from pamqp.header import ContentHeader
 
-from ciphermq.cluster.engine.connections import (
+from ciphermq.cluster.engine.messages import foreign_properties
+from ciphermq.cluster.engine.nodes.connections import (
     FAILURES,
     ClusterConnection,
     ClusterOptions,
     close_channel,
 )
-from ciphermq.cluster.engine.messages import foreign_properties
-from ciphermq.cluster.engine.node_connection import READ_TIMEOUT, NodeConnection, NodeSocket
+from ciphermq.cluster.engine.nodes.node_connection import READ_TIMEOUT, NodeConnection, NodeSocket
 from ciphermq.errors import ClusterError, ResourceLimit, Unavailable
 from cluster.helpers.rabbitmq_kit import options
 from support.machine.lossy_proxy import LossyProxy
@@ -141,7 +141,7 @@ async def test_the_waiters_of_a_channel_whose_closing_was_given_up_fail_with_its
     vhost: Vhost, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """With the usual heartbeat, the timeout of `close_channel` comes before aiormq's."""
-    monkeypatch.setattr("ciphermq.cluster.engine.connections._CLOSE_TIMEOUT", 0.05)
+    monkeypatch.setattr("ciphermq.cluster.engine.nodes.connections._CLOSE_TIMEOUT", 0.05)
     async with LossyProxy(vhost.node.port) as link:
         connection = ClusterConnection(options(vhost, nodes=(("127.0.0.1", link.port),)), "test")
         channel = await connection.channel(confirms=True)
@@ -159,7 +159,7 @@ async def test_the_waiters_of_a_channel_whose_closing_was_given_up_fail_with_its
 async def test_a_silent_node_is_named_as_the_reason_of_a_timeout(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("ciphermq.cluster.engine.connections._CONNECT_TIMEOUT", 0.2)
+    monkeypatch.setattr("ciphermq.cluster.engine.nodes.connections._CONNECT_TIMEOUT", 0.2)
     with socket.create_server(("127.0.0.1", 0)) as silent:
         where = ClusterOptions(nodes=(silent.getsockname(),), timeout=0)
         with pytest.raises(Unavailable, match="RabbitMQ does not answer"):

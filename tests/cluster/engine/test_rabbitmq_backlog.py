@@ -8,9 +8,10 @@ from collections.abc import AsyncIterator, Callable
 import pytest
 
 from ciphermq.cluster.catalog.topology import PostgresTopology
-from ciphermq.cluster.engine import RabbitEngine, backlog, declarations
-from ciphermq.cluster.engine.backlog import Backlog
-from ciphermq.cluster.engine.notices import EVERYTHING
+from ciphermq.cluster.engine import RabbitEngine, declarations
+from ciphermq.cluster.engine.monitoring import backlog
+from ciphermq.cluster.engine.monitoring.backlog import Backlog
+from ciphermq.cluster.engine.peers.notices import EVERYTHING
 from ciphermq.protocol.topology import QueueSpec
 from cluster.helpers.rabbitmq_kit import options
 from support.queues.engine_kit import SetClocks, batch, fetch_soon, publish_at_last

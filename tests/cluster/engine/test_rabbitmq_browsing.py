@@ -6,9 +6,10 @@ import asyncio
 
 import pytest
 
-from ciphermq.cluster.engine import excerpts, reader
-from ciphermq.cluster.engine.redrive import Redriver
-from ciphermq.cluster.engine.scan import QueueScan
+from ciphermq.cluster.engine.browsing import excerpts
+from ciphermq.cluster.engine.browsing.redrive import Redriver
+from ciphermq.cluster.engine.browsing.scan import QueueScan
+from ciphermq.cluster.engine.reading import reader
 from ciphermq.errors import NotFound
 from ciphermq.protocol.topology import QueueSpec
 from support.queues.engine_kit import consume, receive

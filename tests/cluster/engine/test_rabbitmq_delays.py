@@ -11,7 +11,9 @@ import pytest
 
 from ciphermq._common.clock import now_ms
 from ciphermq.cluster.catalog.topology import PostgresTopology
-from ciphermq.cluster.engine import RabbitEngine, delays, messages, reader, reader_manager
+from ciphermq.cluster.engine import RabbitEngine, messages
+from ciphermq.cluster.engine.publishing import delays
+from ciphermq.cluster.engine.reading import reader, reader_manager
 from ciphermq.errors import QueueFull, Unavailable
 from ciphermq.protocol.topology import QueueSpec
 from ciphermq.server.engine.interface import Delivery, PublishRequest

@@ -10,7 +10,8 @@ from typing import Any
 import pytest
 
 from ciphermq.cluster.catalog.topology import PostgresTopology
-from ciphermq.cluster.engine import RabbitEngine, deletion, probe
+from ciphermq.cluster.engine import RabbitEngine, deletion
+from ciphermq.cluster.engine.browsing import probe
 from ciphermq.cluster.engine.declarations import EXPIRED
 from ciphermq.cluster.move.outgoing import ClusterQueues
 from ciphermq.errors import NotFound, PreconditionFailed, Unavailable, Unroutable
@@ -103,7 +104,7 @@ async def test_a_slow_leader_makes_no_queue_look_empty_or_unused(
     async with slow_leader(vhost, "used", recovers=False):
         with monkeypatch.context() as patch:
             patch.setattr(probe, "_TIMEOUT", 0.5)
-            patch.setattr("ciphermq.cluster.engine.connections._CLOSE_TIMEOUT", 0.1)
+            patch.setattr("ciphermq.cluster.engine.nodes.connections._CLOSE_TIMEOUT", 0.1)
             with pytest.raises(Unavailable):
                 await second.delete_queue("used", if_unused=True)
     assert len(second.queues()) == 2
@@ -174,7 +175,7 @@ async def test_a_batch_that_is_confirmed_after_the_check_keeps_its_queue(
 async def test_senders_are_refused_during_a_deletion_and_go_on_if_it_fails(
     first: RabbitEngine, second: RabbitEngine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("ciphermq.cluster.engine.fence._FENCE_TIMEOUT", 3600.0)
+    monkeypatch.setattr("ciphermq.cluster.engine.peers.fence._FENCE_TIMEOUT", 3600.0)
     await first.declare_queue(QueueSpec("q"))
     await second._topology.learn()
 
@@ -273,7 +274,7 @@ async def test_a_queue_is_empty_after_a_rejection_whose_dead_letter_was_slow(
 async def test_a_consumer_that_begins_during_the_deletion_keeps_its_queue(
     first: RabbitEngine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("ciphermq.cluster.engine.reader._LINGER", 3600.0)
+    monkeypatch.setattr("ciphermq.cluster.engine.reading.reader._LINGER", 3600.0)
 
     async def consume_meanwhile(name: str, **_: bool) -> None:
         await consume(first, name)

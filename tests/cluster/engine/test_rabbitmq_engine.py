@@ -11,9 +11,11 @@ import pytest
 
 from ciphermq._common.clock import now_ms
 from ciphermq.cluster.catalog.topology import PostgresTopology
-from ciphermq.cluster.engine import RabbitEngine, connections, pool, publisher
-from ciphermq.cluster.engine.connections import end_tasks
-from ciphermq.cluster.engine.order import ArrivalOrder
+from ciphermq.cluster.engine import RabbitEngine
+from ciphermq.cluster.engine.nodes import connections, pool
+from ciphermq.cluster.engine.nodes.connections import end_tasks
+from ciphermq.cluster.engine.publishing import publisher
+from ciphermq.cluster.engine.publishing.order import ArrivalOrder
 from ciphermq.errors import (
     AfterRefusal,
     CatalogError,

@@ -9,7 +9,8 @@ from contextlib import AsyncExitStack, ExitStack
 import pytest
 
 from ciphermq.cluster.catalog.topology import PostgresTopology
-from ciphermq.cluster.engine import ClusterOptions, RabbitEngine, connections
+from ciphermq.cluster.engine import ClusterOptions, RabbitEngine
+from ciphermq.cluster.engine.nodes import connections
 from ciphermq.errors import Unavailable
 from ciphermq.protocol.topology import QueueSpec
 from ciphermq.testing.rabbitmq import USER, RabbitNode

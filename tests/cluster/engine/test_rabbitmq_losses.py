@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from ciphermq.cluster.engine import losses
+from ciphermq.cluster.engine.peers import losses
 from ciphermq.protocol.topology import QueueSpec
 from cluster.helpers.servers_kit import eventually, running
 

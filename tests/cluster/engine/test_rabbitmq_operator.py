@@ -8,16 +8,11 @@ import pytest
 
 from ciphermq._common.clock import now_ms
 from ciphermq.cluster.catalog.topology import PostgresTopology
-from ciphermq.cluster.engine import (
-    RabbitEngine,
-    ages,
-    browser,
-    excerpts,
-    pausing,
-    reader,
-    roll_call,
-    scan,
-)
+from ciphermq.cluster.engine import RabbitEngine
+from ciphermq.cluster.engine.browsing import browser, excerpts, scan
+from ciphermq.cluster.engine.monitoring import ages
+from ciphermq.cluster.engine.peers import roll_call
+from ciphermq.cluster.engine.reading import pausing, reader
 from ciphermq.errors import PreconditionFailed, ResourceLimit
 from ciphermq.server.engine.interface import Engine, OldestSealed
 from cluster.helpers.rabbitmq_kit import options

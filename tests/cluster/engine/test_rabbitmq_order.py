@@ -11,9 +11,11 @@ import aiormq
 import pytest
 
 from ciphermq.cluster.catalog.topology import PostgresTopology
-from ciphermq.cluster.engine import RabbitEngine, publisher, silent_nodes
+from ciphermq.cluster.engine import RabbitEngine
 from ciphermq.cluster.engine.deliveries import intake
-from ciphermq.cluster.engine.reader import QueueReader
+from ciphermq.cluster.engine.publishing import publisher
+from ciphermq.cluster.engine.reading import silent_nodes
+from ciphermq.cluster.engine.reading.reader import QueueReader
 from ciphermq.errors import AfterRefusal, CatalogError, QueueFull, Unavailable
 from ciphermq.protocol.topology import QueueSpec
 from cluster.helpers.rabbitmq_kit import options
@@ -292,7 +294,7 @@ async def test_nothing_is_taken_from_a_node_that_has_held_batches_back(
     engine: RabbitEngine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Its replica may be damaged, and give other batches than those that an ack settles."""
-    monkeypatch.setattr("ciphermq.cluster.engine.reader._DELIVERY_TIMEOUT", 0.1)
+    monkeypatch.setattr("ciphermq.cluster.engine.reading.reader._DELIVERY_TIMEOUT", 0.1)
     await engine.declare_queue(QueueSpec("q"))
     _, consumer = await consume(engine)
     (reader,) = engine._readers.of("q")

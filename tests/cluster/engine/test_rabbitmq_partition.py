@@ -15,7 +15,9 @@ import pytest
 from pamqp.commands import Channel
 
 from ciphermq.cluster.catalog.topology import PostgresTopology
-from ciphermq.cluster.engine import RabbitEngine, connections, node_check, roll_call
+from ciphermq.cluster.engine import RabbitEngine
+from ciphermq.cluster.engine.nodes import connections, node_check
+from ciphermq.cluster.engine.peers import roll_call
 from ciphermq.errors import ClusterError, Unavailable
 from ciphermq.protocol.topology import ExchangeSpec, QueueSpec
 from cluster.helpers.servers_kit import running

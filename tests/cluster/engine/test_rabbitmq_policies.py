@@ -16,9 +16,10 @@ import pytest
 
 from ciphermq.cli.main import run
 from ciphermq.cluster.catalog.topology import PostgresTopology
-from ciphermq.cluster.engine import RabbitEngine, declarations, monitor, notices, replicas
-from ciphermq.cluster.engine.management import configured_api
-from ciphermq.cluster.engine.policies import (
+from ciphermq.cluster.engine import RabbitEngine, declarations
+from ciphermq.cluster.engine.monitoring import monitor, replicas
+from ciphermq.cluster.engine.monitoring.management import configured_api
+from ciphermq.cluster.engine.monitoring.policies import (
     PolicyHazard,
     PolicyTarget,
     RabbitPolicy,
@@ -26,6 +27,7 @@ from ciphermq.cluster.engine.policies import (
     locate,
     read_hazards,
 )
+from ciphermq.cluster.engine.peers import notices
 from ciphermq.protocol.topology import ExchangeSpec, ExchangeType, QueueSpec
 from ciphermq.server.assembly import assemble
 from ciphermq.server.server import Server

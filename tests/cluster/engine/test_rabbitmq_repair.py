@@ -10,8 +10,9 @@ from aiormq.abc import AbstractChannel
 
 from ciphermq._common.clock import now_ms
 from ciphermq.cluster.catalog.topology import PostgresTopology
-from ciphermq.cluster.engine import RabbitEngine, declarations, notices, repair
+from ciphermq.cluster.engine import RabbitEngine, declarations, repair
 from ciphermq.cluster.engine.declarations import DUE, EXPIRED
+from ciphermq.cluster.engine.peers import notices
 from ciphermq.errors import ClusterError, PreconditionFailed, ResourceLimit, Unroutable
 from ciphermq.protocol.topology import Binding, ExchangeSpec, ExchangeType, QueueSpec
 from cluster.helpers.rabbitmq_kit import options

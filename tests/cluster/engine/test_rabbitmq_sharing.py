@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from ciphermq.cluster.engine import sharing
+from ciphermq.cluster.engine.reading import sharing
 from ciphermq.protocol.topology import QueueSpec
 from support.queues.engine_kit import consume
 from support.queues.operator_conformance import fill

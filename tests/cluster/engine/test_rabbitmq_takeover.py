@@ -6,7 +6,10 @@ import asyncio
 
 import pytest
 
-from ciphermq.cluster.engine import RabbitEngine, publisher, reader, roll_call, takeover
+from ciphermq.cluster.engine import RabbitEngine
+from ciphermq.cluster.engine.peers import roll_call
+from ciphermq.cluster.engine.publishing import publisher
+from ciphermq.cluster.engine.reading import reader, takeover
 from ciphermq.errors import Superseded
 from ciphermq.protocol.topology import QueueSpec
 from support.queues.engine_kit import WAIT, Consumer, batch, consume, publish

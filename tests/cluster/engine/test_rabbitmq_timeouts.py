@@ -13,7 +13,7 @@ import pytest
 from ciphermq.cluster.catalog.topology import PostgresTopology
 from ciphermq.cluster.engine import RabbitEngine, declarations
 from ciphermq.cluster.engine.deliveries import claims, intake
-from ciphermq.cluster.engine.reader import QueueReader
+from ciphermq.cluster.engine.reading.reader import QueueReader
 from ciphermq.errors import PreconditionFailed
 from ciphermq.protocol.topology import QueueSpec
 from ciphermq.server.engine.interface import Delivery
@@ -76,7 +76,7 @@ async def two(
     monkeypatch.setattr(claims, "_MAX_MISSED", 10**6)
     monkeypatch.setattr(claims, "_ANSWER_TIMEOUT", 600.0)
     monkeypatch.setattr(intake, "_REORDER_TIMEOUT", 0.1)
-    monkeypatch.setattr("ciphermq.cluster.engine.reader._RECOVERY_PERIOD", 0.0)
+    monkeypatch.setattr("ciphermq.cluster.engine.reading.reader._RECOVERY_PERIOD", 0.0)
     async with AsyncExitStack() as stack:
         engines = [RabbitEngine(options(vhost), topology) for _ in range(2)]
         for each in engines:

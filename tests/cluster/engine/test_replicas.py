@@ -19,9 +19,9 @@ from urllib.parse import urlsplit
 import pytest
 
 from ciphermq.cluster.assembly import ClusterAssembly
-from ciphermq.cluster.engine import monitor
-from ciphermq.cluster.engine.management import ManagementApi, configured_api
-from ciphermq.cluster.engine.replicas import read_missing_replicas
+from ciphermq.cluster.engine.monitoring import monitor
+from ciphermq.cluster.engine.monitoring.management import ManagementApi, configured_api
+from ciphermq.cluster.engine.monitoring.replicas import read_missing_replicas
 from ciphermq.server.settings import EngineSection
 from support.waiting import until_async
 

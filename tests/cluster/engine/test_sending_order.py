@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from ciphermq.cluster.engine.order import SendingOrder
+from ciphermq.cluster.engine.publishing.order import SendingOrder
 
 pytestmark = pytest.mark.extended
 

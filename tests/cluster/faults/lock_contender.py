@@ -14,8 +14,8 @@ from typing import Final
 import aiormq
 from aiormq.abc import AbstractChannel, DeliveredMessage
 
-from ciphermq.cluster.engine.connections import FAILURES
-from ciphermq.cluster.engine.node_connection import HEARTBEAT
+from ciphermq.cluster.engine.nodes.connections import FAILURES
+from ciphermq.cluster.engine.nodes.node_connection import HEARTBEAT
 
 QUEUE: Final = "numbers"
 _PREFETCH: Final = 16

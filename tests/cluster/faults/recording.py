@@ -15,8 +15,8 @@ from aiormq.abc import DeliveredMessage
 
 from ciphermq.cluster.engine import messages
 from ciphermq.cluster.engine.deliveries.delivered import DeliveredBatches
-from ciphermq.cluster.engine.node_connection import NodeConnection
-from ciphermq.cluster.engine.reader import QueueReader
+from ciphermq.cluster.engine.nodes.node_connection import NodeConnection
+from ciphermq.cluster.engine.reading.reader import QueueReader
 from cluster.faults.steps import Step
 
 

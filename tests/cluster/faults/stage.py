@@ -20,8 +20,8 @@ from typing import Final, NamedTuple
 
 from ciphermq.cluster.demo.cluster import NODES, SERVERS, LocalCluster, server_name
 from ciphermq.cluster.demo.traffic import Traffic
-from ciphermq.cluster.engine.connections import ClusterConnection, ClusterOptions
-from ciphermq.cluster.engine.scan_locks import lock_name
+from ciphermq.cluster.engine.browsing.scan_locks import lock_name
+from ciphermq.cluster.engine.nodes.connections import ClusterConnection, ClusterOptions
 from ciphermq.errors import Refused, Unfinished, WaitTimeout
 from ciphermq.testing.rabbitmq import USER, RabbitNode
 from cluster.faults.disks import SmallDisk

@@ -16,7 +16,7 @@ from pamqp.header import ContentHeader
 
 from ciphermq.amqp import property_list
 from ciphermq.cluster.engine import messages
-from ciphermq.cluster.engine.node_connection import NodeSocket
+from ciphermq.cluster.engine.nodes.node_connection import NodeSocket
 from ciphermq.errors import AmqpFault, BodyRefused, CipherMQError, MoveError
 from ciphermq.protocol.topology import DeadInfo
 from ciphermq.proxy.amqp import methods, properties, tuning

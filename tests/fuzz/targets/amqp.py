@@ -16,7 +16,7 @@ COVERS = (
     "ciphermq.amqp.property_list",
     "ciphermq.amqp.property_values",
     "ciphermq.cluster.engine.messages",
-    "ciphermq.cluster.engine.node_connection",
+    "ciphermq.cluster.engine.nodes.node_connection",
     "ciphermq.proxy.amqp.frames",
     "ciphermq.proxy.amqp.properties",
     "ciphermq.proxy.migration.amqp_client",

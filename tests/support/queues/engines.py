@@ -105,7 +105,7 @@ def engine(request: pytest.FixtureRequest) -> Iterator[Engine]:
 
     monkeypatch = request.getfixturevalue("monkeypatch")
     # `peek`, `purge` and `redrive` wait a second for RabbitMQ, which a stalled machine can miss.
-    monkeypatch.setattr("ciphermq.cluster.engine.browser._IDLE_TIMEOUT", TIMEOUT)
+    monkeypatch.setattr("ciphermq.cluster.engine.browsing.browser._IDLE_TIMEOUT", TIMEOUT)
     monkeypatch.setattr("ciphermq.cluster.engine.administration._POLLS", 1000)
     postgres = request.getfixturevalue("cluster_database")
     leftovers.check_after_this_test(postgres.new_leftovers)

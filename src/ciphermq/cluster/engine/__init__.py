@@ -7,7 +7,7 @@ RabbitMQ. The *catalog* is the PostgreSQL database that the servers share.
 
 from __future__ import annotations
 
-from ciphermq.cluster.engine.connections import ClusterOptions
 from ciphermq.cluster.engine.engine import RabbitEngine
+from ciphermq.cluster.engine.nodes.connections import ClusterOptions
 
 __all__ = ["ClusterOptions", "RabbitEngine"]

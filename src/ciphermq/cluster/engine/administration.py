@@ -13,14 +13,14 @@ from functools import partial
 from typing import Final, TypeVar
 
 from ciphermq._common.limits import MAX_PEEK
-from ciphermq.cluster.engine.backlog import Backlog
-from ciphermq.cluster.engine.browser import QueueBrowser
-from ciphermq.cluster.engine.connections import FAILURES
+from ciphermq.cluster.engine.browsing.browser import QueueBrowser
 from ciphermq.cluster.engine.declarations import Declarations
 from ciphermq.cluster.engine.deletion import ConditionalDeletion
 from ciphermq.cluster.engine.deliveries.delivered import DeliveredBatches
 from ciphermq.cluster.engine.deliveries.returns import Returns
-from ciphermq.cluster.engine.reader import QueueReader, QueueReaders, ready_entries
+from ciphermq.cluster.engine.monitoring.backlog import Backlog
+from ciphermq.cluster.engine.nodes.connections import FAILURES
+from ciphermq.cluster.engine.reading.reader import QueueReader, QueueReaders, ready_entries
 from ciphermq.cluster.engine.repair import TopologyRepair
 from ciphermq.cluster.engine.tasks import EngineTasks
 from ciphermq.cluster.engine.topology import ClusterTopology

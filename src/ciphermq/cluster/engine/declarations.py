@@ -19,14 +19,14 @@ from aiormq.exceptions import (
 )
 
 from ciphermq._common.background import restarting
-from ciphermq.cluster.engine.connections import (
+from ciphermq.cluster.engine.browsing.probe import ExactCounts, QueueProbe
+from ciphermq.cluster.engine.names import RESERVED
+from ciphermq.cluster.engine.nodes.connections import (
     FAILURES,
     ClusterConnection,
     close_channel,
     end_tasks,
 )
-from ciphermq.cluster.engine.names import RESERVED
-from ciphermq.cluster.engine.probe import ExactCounts, QueueProbe
 from ciphermq.errors import (
     BadRequest,
     NotFound,

@@ -21,15 +21,15 @@ from aiormq.abc import DeliveredMessage
 from ciphermq._common.telemetry import get_logger
 from ciphermq.cluster.catalog.topology_locks import TopologyLocks
 from ciphermq.cluster.engine import messages
+from ciphermq.cluster.engine.browsing.probe import ExactCounts, QueueProbe
 from ciphermq.cluster.engine.catalog_errors import available
-from ciphermq.cluster.engine.connections import FAILURES
 from ciphermq.cluster.engine.declarations import Declarations
 from ciphermq.cluster.engine.deliveries.returns import Returns
-from ciphermq.cluster.engine.fence import DeletionFence, DeletionOutcome
-from ciphermq.cluster.engine.lost_consumers import LostConsumers
-from ciphermq.cluster.engine.probe import ExactCounts, QueueProbe
-from ciphermq.cluster.engine.publisher import ConfirmedPublisher
-from ciphermq.cluster.engine.reader import QueueReaders
+from ciphermq.cluster.engine.nodes.connections import FAILURES
+from ciphermq.cluster.engine.peers.fence import DeletionFence, DeletionOutcome
+from ciphermq.cluster.engine.publishing.publisher import ConfirmedPublisher
+from ciphermq.cluster.engine.reading.lost_consumers import LostConsumers
+from ciphermq.cluster.engine.reading.reader import QueueReaders
 from ciphermq.cluster.engine.repair import TopologyRepair
 from ciphermq.cluster.engine.tasks import EngineTasks
 from ciphermq.cluster.engine.topology import ClusterTopology

@@ -29,38 +29,38 @@ from ciphermq._common.background import restarting
 from ciphermq._common.telemetry import Histogram, get_logger
 from ciphermq.cluster.catalog.topology import FORGET_MOVED_BACK, PostgresTopology
 from ciphermq.cluster.engine.administration import QueueAdministration
-from ciphermq.cluster.engine.ages import HeldAges, SealingSurvey
-from ciphermq.cluster.engine.backlog import Backlog
-from ciphermq.cluster.engine.browser import QueueBrowser
-from ciphermq.cluster.engine.census import ServerCensus
-from ciphermq.cluster.engine.connections import ClusterConnection, ClusterOptions
+from ciphermq.cluster.engine.browsing.browser import QueueBrowser
+from ciphermq.cluster.engine.browsing.redrive import Redriver
+from ciphermq.cluster.engine.browsing.scan_locks import ScanLocks
 from ciphermq.cluster.engine.declarations import Declarations
-from ciphermq.cluster.engine.delays import DelayedBatches
 from ciphermq.cluster.engine.deletion import ConditionalDeletion
 from ciphermq.cluster.engine.deliveries.delivered import DeliveredBatches
 from ciphermq.cluster.engine.deliveries.intake import DeliveryIntake
 from ciphermq.cluster.engine.deliveries.returns import Returns
 from ciphermq.cluster.engine.deliveries.settlements import Settlements
-from ciphermq.cluster.engine.fence import DeletionFence
-from ciphermq.cluster.engine.health import ServerHealth
-from ciphermq.cluster.engine.ingress import ClientIngress
-from ciphermq.cluster.engine.losses import QueueLosses
-from ciphermq.cluster.engine.lost_consumers import LostConsumers
-from ciphermq.cluster.engine.node_check import NodeCheck
-from ciphermq.cluster.engine.notices import CHANGES, EVERYTHING, GROUP, ServerNotices
-from ciphermq.cluster.engine.pausing import QueuePausing
-from ciphermq.cluster.engine.pool import ConnectionPool
-from ciphermq.cluster.engine.publisher import ConfirmedPublisher
-from ciphermq.cluster.engine.reader import QueueReaders
-from ciphermq.cluster.engine.reader_manager import OWN_READERS, ReaderManager
-from ciphermq.cluster.engine.redrive import Redriver
+from ciphermq.cluster.engine.monitoring.ages import HeldAges, SealingSurvey
+from ciphermq.cluster.engine.monitoring.backlog import Backlog
+from ciphermq.cluster.engine.monitoring.health import ServerHealth
+from ciphermq.cluster.engine.nodes.connections import ClusterConnection, ClusterOptions
+from ciphermq.cluster.engine.nodes.node_check import NodeCheck
+from ciphermq.cluster.engine.nodes.pool import ConnectionPool
+from ciphermq.cluster.engine.peers.census import ServerCensus
+from ciphermq.cluster.engine.peers.fence import DeletionFence
+from ciphermq.cluster.engine.peers.losses import QueueLosses
+from ciphermq.cluster.engine.peers.notices import CHANGES, EVERYTHING, GROUP, ServerNotices
+from ciphermq.cluster.engine.peers.roll_call import RollCall
+from ciphermq.cluster.engine.publishing.delays import DelayedBatches
+from ciphermq.cluster.engine.publishing.ingress import ClientIngress
+from ciphermq.cluster.engine.publishing.publisher import ConfirmedPublisher
+from ciphermq.cluster.engine.reading.lost_consumers import LostConsumers
+from ciphermq.cluster.engine.reading.pausing import QueuePausing
+from ciphermq.cluster.engine.reading.reader import QueueReaders
+from ciphermq.cluster.engine.reading.reader_manager import OWN_READERS, ReaderManager
+from ciphermq.cluster.engine.reading.set_aside import SetAsideQueue
+from ciphermq.cluster.engine.reading.sharing import BacklogSharing
+from ciphermq.cluster.engine.reading.silent_nodes import SilentNodes
+from ciphermq.cluster.engine.reading.takeover import ConsumerTakeover
 from ciphermq.cluster.engine.repair import TopologyRepair
-from ciphermq.cluster.engine.roll_call import RollCall
-from ciphermq.cluster.engine.scan_locks import ScanLocks
-from ciphermq.cluster.engine.set_aside import SetAsideQueue
-from ciphermq.cluster.engine.sharing import BacklogSharing
-from ciphermq.cluster.engine.silent_nodes import SilentNodes
-from ciphermq.cluster.engine.takeover import ConsumerTakeover
 from ciphermq.cluster.engine.tasks import EngineTasks
 from ciphermq.cluster.engine.topology import READER, ClusterTopology
 from ciphermq.cluster.engine.updated_limits import UpdatedLimits

@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any, Final, TypeVar
 
 from ciphermq._common.telemetry import OutageLog, get_logger
-from ciphermq.cluster.engine.connections import end_tasks
+from ciphermq.cluster.engine.nodes.connections import end_tasks
 from ciphermq.errors import Refused, Unavailable
 
 T = TypeVar("T")

@@ -9,9 +9,9 @@ from typing import Final, NoReturn, Protocol
 from ciphermq._common.extensions import Seam
 from ciphermq._common.installed import missing_extension
 from ciphermq.cluster.catalog.topology import PostgresTopology
-from ciphermq.cluster.engine.notices import ServerNotices
-from ciphermq.cluster.engine.publisher import ConfirmedPublisher
-from ciphermq.cluster.engine.reader import QueueReader, QueueReaders
+from ciphermq.cluster.engine.peers.notices import ServerNotices
+from ciphermq.cluster.engine.publishing.publisher import ConfirmedPublisher
+from ciphermq.cluster.engine.reading.reader import QueueReader, QueueReaders
 from ciphermq.server.broker import Broker
 from ciphermq.server.engine.clock import BrokerClock
 from ciphermq.server.engine.interface import Published, PublishRequest

@@ -11,14 +11,14 @@ from typing import Final
 from aiormq.exceptions import ChannelAccessRefused
 
 from ciphermq.cluster.catalog.topology import PostgresTopology
-from ciphermq.cluster.engine.connections import (
+from ciphermq.cluster.engine.declarations import Declarations
+from ciphermq.cluster.engine.names import check_declaration, check_pattern
+from ciphermq.cluster.engine.nodes.connections import (
     FAILURES,
     ClusterConnection,
     ClusterOptions,
     close_channel,
 )
-from ciphermq.cluster.engine.declarations import Declarations
-from ciphermq.cluster.engine.names import check_declaration, check_pattern
 from ciphermq.cluster.engine.topology import check_adopted
 from ciphermq.cluster.move.contents import JournalContents
 from ciphermq.cluster.move.outgoing import OWN_QUEUES, ClusterQueues

@@ -9,8 +9,8 @@ import msgspec
 
 from ciphermq.cluster.engine import messages
 from ciphermq.cluster.engine.declarations import Declarations
-from ciphermq.cluster.engine.delays import DelayedBatches, next_queue
-from ciphermq.cluster.engine.publisher import ConfirmedPublisher
+from ciphermq.cluster.engine.publishing.delays import DelayedBatches, next_queue
+from ciphermq.cluster.engine.publishing.publisher import ConfirmedPublisher
 from ciphermq.cluster.engine.topology import ClusterTopology
 from ciphermq.errors import Refused
 from ciphermq.protocol.topology import Binding, ExchangeSpec, QueueSpec

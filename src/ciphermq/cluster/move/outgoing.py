@@ -19,18 +19,18 @@ from aiormq.exceptions import ChannelNotFoundEntity
 
 from ciphermq._common.clock import now_ms
 from ciphermq.cluster.catalog.topology import PostgresTopology, SharedTopology
-from ciphermq.cluster.engine import delays
 from ciphermq.cluster.engine.catalog_errors import available
-from ciphermq.cluster.engine.census import ServerCensus
-from ciphermq.cluster.engine.connections import (
+from ciphermq.cluster.engine.declarations import DUE, EXPIRED, Declarations, explain
+from ciphermq.cluster.engine.nodes.connections import (
     FAILURES,
     ClusterConnection,
     ClusterOptions,
     close_channel,
 )
-from ciphermq.cluster.engine.declarations import DUE, EXPIRED, Declarations, explain
-from ciphermq.cluster.engine.publisher import ConfirmedPublisher
-from ciphermq.cluster.engine.set_aside import SetAsideQueue
+from ciphermq.cluster.engine.peers.census import ServerCensus
+from ciphermq.cluster.engine.publishing import delays
+from ciphermq.cluster.engine.publishing.publisher import ConfirmedPublisher
+from ciphermq.cluster.engine.reading.set_aside import SetAsideQueue
 from ciphermq.cluster.move.queue_reading import QueueReading
 from ciphermq.errors import NotFound, Unavailable
 from ciphermq.protocol.topology import ExchangeSpec

@@ -16,9 +16,9 @@ from aiormq import Channel
 from aiormq.abc import DeliveredMessage
 from pamqp.commands import Basic
 
-from ciphermq.cluster.engine.connections import end_tasks
-from ciphermq.cluster.engine.consumers import start_consumer
-from ciphermq.cluster.engine.publisher import ConfirmedPublisher
+from ciphermq.cluster.engine.nodes.connections import end_tasks
+from ciphermq.cluster.engine.nodes.consumers import start_consumer
+from ciphermq.cluster.engine.publishing.publisher import ConfirmedPublisher
 from ciphermq.errors import QueueFull, Unavailable
 
 _PREFETCH: Final = 256

@@ -15,7 +15,7 @@ from ciphermq._common.process.threads import in_thread
 from ciphermq._common.telemetry import get_logger
 from ciphermq.cluster.engine import RabbitEngine
 from ciphermq.cluster.engine.catalog_errors import available
-from ciphermq.cluster.engine.connections import end_tasks
+from ciphermq.cluster.engine.nodes.connections import end_tasks
 from ciphermq.cluster.move.catalogs import copy_keys, copy_metadata
 from ciphermq.cluster.move.payloads import PayloadsToCluster
 from ciphermq.cluster.move.progress import LeftMessages, MoveProgress, fail_after

@@ -13,8 +13,8 @@ from ciphermq._common.clock import now_ms
 from ciphermq._common.telemetry import get_logger
 from ciphermq.cluster.catalog.topology import SharedTopology
 from ciphermq.cluster.engine import messages
-from ciphermq.cluster.engine.connections import end_tasks
 from ciphermq.cluster.engine.declarations import DUE, EXPIRED
+from ciphermq.cluster.engine.nodes.connections import end_tasks
 from ciphermq.cluster.move.outgoing import OWN_QUEUES, ClusterQueues
 from ciphermq.cluster.move.payloads import PayloadsToJournal
 from ciphermq.cluster.move.progress import LeftMessages, MoveProgress, fail_after

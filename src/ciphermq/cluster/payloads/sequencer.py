@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 
-from ciphermq.cluster.engine.publisher import ConfirmedPublisher
+from ciphermq.cluster.engine.publishing.publisher import ConfirmedPublisher
 from ciphermq.errors import AfterRefusal
 from ciphermq.server.engine.interface import Published, PublishRequest
 

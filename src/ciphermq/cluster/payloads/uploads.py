@@ -9,10 +9,10 @@ from typing import Final
 from ciphermq.cluster.catalog.payloads import PayloadState, SharedPayload
 from ciphermq.cluster.catalog.topology import PostgresTopology
 from ciphermq.cluster.engine.catalog_errors import available
-from ciphermq.cluster.engine.ingress import ClientIngress
-from ciphermq.cluster.engine.publisher import ConfirmedPublisher
+from ciphermq.cluster.engine.publishing.ingress import ClientIngress
+from ciphermq.cluster.engine.publishing.publisher import ConfirmedPublisher
+from ciphermq.cluster.engine.publishing.uncertainty import Uncertainty
 from ciphermq.cluster.engine.topology import ClusterTopology
-from ciphermq.cluster.engine.uncertainty import Uncertainty
 from ciphermq.cluster.engine.v1_support import V1Support
 from ciphermq.cluster.payloads.sequencer import PublishSequencer, done
 from ciphermq.errors import (

@@ -14,7 +14,7 @@ from typing import Final
 
 from ciphermq._common.telemetry import OutageLog, get_logger
 from ciphermq.cluster.catalog.v1_published import MessageKey, PostgresV1Published, V1Digest
-from ciphermq.cluster.engine.publisher import ConfirmedPublisher
+from ciphermq.cluster.engine.publishing.publisher import ConfirmedPublisher
 from ciphermq.cluster.payloads.sequencer import PublishSequencer, done
 from ciphermq.errors import CatalogError, ConflictingDuplicate
 from ciphermq.server.engine.interface import Published, PublishRequest, Sealed

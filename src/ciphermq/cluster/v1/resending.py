@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from contextlib import suppress
 
-from ciphermq.cluster.engine.notices import RESEND, ServerNotices
+from ciphermq.cluster.engine.peers.notices import RESEND, ServerNotices
 from ciphermq.errors import NotFound, Refused
 from ciphermq.server.broker import Broker
 

@@ -12,8 +12,8 @@ from collections.abc import Awaitable, Callable
 from typing import Final
 
 from ciphermq._common.telemetry import OutageLog, get_logger
-from ciphermq.cluster.engine.connections import FAILURES
-from ciphermq.cluster.engine.reader import QueueReader, QueueReaders
+from ciphermq.cluster.engine.nodes.connections import FAILURES
+from ciphermq.cluster.engine.reading.reader import QueueReader, QueueReaders
 from ciphermq.errors import Refused
 
 _INTERVAL: Final = 1.0

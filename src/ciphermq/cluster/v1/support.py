@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from typing import Final
 
-from ciphermq.cluster.engine.notices import RESEND
+from ciphermq.cluster.engine.peers.notices import RESEND
 from ciphermq.cluster.engine.v1_support import EngineAccess, V1Support
 from ciphermq.cluster.v1.publishes import V1Publishes
 from ciphermq.cluster.v1.resending import V1Resends

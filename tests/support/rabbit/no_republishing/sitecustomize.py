@@ -3,9 +3,10 @@
 import os
 import sys
 from contextlib import suppress
+from importlib import import_module
 
 if "server" in sys.orig_argv and (silence := os.environ.get("PUBLISHER_SILENCE")):
-    with suppress(ImportError):  # an older release
-        from ciphermq.cluster.engine import publisher
-
-        publisher._FAILOVER_TIMEOUT = float(silence)
+    # The second name is that of the releases, some of which have no cluster at all.
+    for name in ("publishing.publisher", "publisher"):
+        with suppress(ImportError):
+            import_module(f"ciphermq.cluster.engine.{name}")._FAILOVER_TIMEOUT = float(silence)

@@ -32,7 +32,7 @@ from aiormq import Channel
 
 from ciphermq._common.background import restarting
 from ciphermq._common.decoding import UNDECODABLE
-from ciphermq.cluster.engine.connections import FAILURES, ClusterConnection
+from ciphermq.cluster.engine.nodes.connections import FAILURES, ClusterConnection
 from ciphermq.cluster.engine.tasks import EngineTasks
 from ciphermq.errors import Refused
 

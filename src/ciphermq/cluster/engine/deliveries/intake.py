@@ -12,15 +12,15 @@ from aiormq.abc import DeliveredMessage
 from ciphermq._common.limits import NACK_BACKOFF_MAX
 from ciphermq._common.telemetry import get_logger
 from ciphermq.cluster.engine import messages
-from ciphermq.cluster.engine.connections import FAILURES
 from ciphermq.cluster.engine.declarations import DUE, EXPIRED
-from ciphermq.cluster.engine.delays import DelayedBatches
 from ciphermq.cluster.engine.deliveries.delivered import DeliveredBatches, Origin
 from ciphermq.cluster.engine.deliveries.timeouts import ConsumerTimeouts
 from ciphermq.cluster.engine.messages import BatchState
-from ciphermq.cluster.engine.order import ArrivalOrder
-from ciphermq.cluster.engine.reader import QueueReader
-from ciphermq.cluster.engine.set_aside import SetAsideQueue
+from ciphermq.cluster.engine.nodes.connections import FAILURES
+from ciphermq.cluster.engine.publishing.delays import DelayedBatches
+from ciphermq.cluster.engine.publishing.order import ArrivalOrder
+from ciphermq.cluster.engine.reading.reader import QueueReader
+from ciphermq.cluster.engine.reading.set_aside import SetAsideQueue
 from ciphermq.cluster.engine.tasks import EngineTasks
 from ciphermq.cluster.engine.topology import ClusterTopology
 from ciphermq.errors import NotFound, NotInstalled, Refused

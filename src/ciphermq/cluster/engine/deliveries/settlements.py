@@ -8,7 +8,7 @@ from typing import Any
 
 from ciphermq.cluster.engine.deliveries.delivered import DeliveredBatches
 from ciphermq.cluster.engine.deliveries.returns import Returns
-from ciphermq.cluster.engine.reader import QueueReader, QueueReaders
+from ciphermq.cluster.engine.reading.reader import QueueReader, QueueReaders
 from ciphermq.errors import Refused
 from ciphermq.protocol.bitmap import Bitmap
 from ciphermq.server.broker import Broker

@@ -29,12 +29,12 @@ from typing import Final, NamedTuple
 from aiormq.abc import DeliveredMessage
 
 from ciphermq._common.telemetry import get_logger
-from ciphermq.cluster.engine.connections import ClusterConnection
 from ciphermq.cluster.engine.declarations import DUE, EXPIRED
 from ciphermq.cluster.engine.deliveries.claims import ServerClaims
 from ciphermq.cluster.engine.deliveries.delivered import DeliveredBatches, KeptBatch, delivery_key
 from ciphermq.cluster.engine.messages import BatchState
-from ciphermq.cluster.engine.reader import QueueReader, QueueReaders
+from ciphermq.cluster.engine.nodes.connections import ClusterConnection
+from ciphermq.cluster.engine.reading.reader import QueueReader, QueueReaders
 from ciphermq.cluster.engine.tasks import EngineTasks
 from ciphermq.errors import Refused
 

@@ -1,0 +1,1 @@
+"""Looks at, purges and redrives the batches that wait in RabbitMQ."""

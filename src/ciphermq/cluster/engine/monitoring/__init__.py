@@ -1,0 +1,1 @@
+"""Finds and reports a cluster's problems: outages, backlogs and harmful policies."""

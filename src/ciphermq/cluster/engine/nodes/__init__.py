@@ -1,0 +1,1 @@
+"""A server's connections to the nodes of RabbitMQ."""
