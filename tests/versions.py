@@ -45,7 +45,7 @@ FRAMEWORKS = (
 POSTGRES = (14, 18)  # as docs/services/postgresql.md says; Django refuses older ones
 DATABASE_TESTS = (
     "tests/client/database",
-    "tests/client/test_postgres_inbox.py",
+    "tests/client/inbox/test_postgres_inbox.py",
     "tests/django",
     "tests/server/catalog",
     "tests/service",
@@ -59,16 +59,16 @@ SHORT = (
     "tests/transport/test_tls_refusals.py",
     "tests/server/catalog/test_sqlite_catalog.py",
     "tests/server/catalog/test_at_rest_key.py",
-    "tests/cli/test_errors.py",
+    "tests/cli/common/test_errors.py",
     "tests/server/settings/test_server_settings.py",
-    "tests/service/test_service_payloads.py",
-    "tests/service/test_service_alembic.py::test_autogenerate_leaves_our_tables_in_another_schema",
-    "tests/service/test_service_error_tracker.py::test_no_integration_uploads_a_payload[plain]",
+    "tests/service/typed/test_service_payloads.py",
+    "tests/service/orm/test_service_alembic.py::test_autogenerate_leaves_our_tables_in_another_schema",
+    "tests/service/runner/test_service_error_tracker.py::test_no_integration_uploads_a_payload[plain]",
     "tests/client/database/test_database_drivers.py",
     "tests/project/test_versions.py",
     # Forked commands and virtual time use private parts of `subprocess` and `asyncio`.
     "tests/project/test_suite.py::test_a_forked_command_behaves_like_a_started_one",
-    "tests/client/test_ack_timeouts.py::test_timed_out_deliveries_are_forgotten",
+    "tests/client/receiving/test_ack_timeouts.py::test_timed_out_deliveries_are_forgotten",
 )
 
 

@@ -92,7 +92,7 @@ def test_a_released_command_is_not_forked_from_todays_code(release_b6: Path) -> 
 
 @pytest.mark.needs("cluster")
 def test_an_id_is_the_same_in_a_whole_run_and_alone() -> None:
-    file = "tests/client/test_receipts.py"
+    file = "tests/client/outbox/test_receipts.py"
     root = Path(__file__).parents[2]
 
     def collected(*words: str) -> set[str]:
