@@ -168,9 +168,13 @@ async def test_requests_and_warnings_name_a_lost_majority_until_it_is_back(
 
 
 async def test_a_start_without_a_majority_fails_with_the_cause(
-    engine: RabbitEngine, topology: PostgresTopology, links: tuple[Link, Link]
+    engine: RabbitEngine,
+    topology: PostgresTopology,
+    links: tuple[Link, Link],
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     await engine.stop()
+    monkeypatch.setattr(node_check, "_INTERVAL", 5.0)  # a loaded machine must log in for this check
     for link in links:
         link.has_majority = False
     late = RabbitEngine(msgspec.structs.replace(engine._options, timeout=1.0), topology)
