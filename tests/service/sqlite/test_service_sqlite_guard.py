@@ -210,7 +210,7 @@ def test_a_large_payload_is_not_traced_but_later_statements_are(file, broker, mo
         assert db.execute("SELECT * FROM ciphermq_outbox_waiting").fetchall() == []
 
 
-def test_only_a_services_new_file_gets_small_pages(tmp_path):
+def test_only_a_services_new_file_gets_smaller_pages(tmp_path):
     def page_size(name):
         with closing(sqlite3.connect(tmp_path / name)) as db:
             return db.execute("PRAGMA page_size").fetchone()[0]
@@ -219,4 +219,4 @@ def test_only_a_services_new_file_gets_small_pages(tmp_path):
     for name in ("outbox.db", "service.db"):
         with Service("billing", database=tmp_path / name).transaction():
             pass
-    assert (page_size("outbox.db"), page_size("service.db")) == (32768, 4096)
+    assert (page_size("outbox.db"), page_size("service.db")) == (32768, 16384)
