@@ -130,6 +130,14 @@ def test_a_data_directory_from_the_values_stays_in_use(values: object) -> None:
     assert "/var/lib/ciphermq/own" in found
 
 
+def test_other_storage_settings_leave_the_directory_for_a_restore() -> None:
+    values = {"env": [{"name": "CIPHERMQ_STORAGE", "value": "{}"}]}
+    (broker,) = render(values)["StatefulSet", "queue"]["spec"]["template"]["spec"]["containers"]
+    assert {"name": "CIPHERMQ_STORAGE__DIRECTORY", "value": "/var/lib/ciphermq/data"} in broker[
+        "env"
+    ]
+
+
 @pytest.mark.needs("proxy")
 async def test_the_sidecar_seals_for_the_key_that_the_broker_has(node: Node, blue: Any) -> None:
     import aiormq

@@ -44,13 +44,16 @@ spec:
             {{- $given := dict }}
             {{- range .Values.env }}
             {{- $_ := set $given (upper .name) true }}
+            {{- /* CIPHERMQ_STORAGE holds the section as JSON. From a Secret, it may name anything. */}}
+            {{- if and (eq (upper .name) "CIPHERMQ_STORAGE") (or .valueFrom (contains "directory" (lower (toString .value)))) }}
+            {{- $_ := set $given "CIPHERMQ_STORAGE__DIRECTORY" true }}
+            {{- end }}
             {{- end }}
             {{- if not $given.CIPHERMQ_HOME }}
             # Commands such as `ciphermq health` read server/config.toml in this directory.
             - {name: CIPHERMQ_HOME, value: /etc/ciphermq}
             {{- end }}
-            {{- /* CIPHERMQ_STORAGE holds the section as JSON, and may name another directory. */}}
-            {{- if not (or $given.CIPHERMQ_STORAGE__DIRECTORY $given.CIPHERMQ_STORAGE) }}
+            {{- if not $given.CIPHERMQ_STORAGE__DIRECTORY }}
             # Without this variable, `ciphermq restore` would put the data beside the restored
             # config.toml, which this broker doesn't read.
             - {name: CIPHERMQ_STORAGE__DIRECTORY, value: {{ dig "storage" "directory" "/var/lib/ciphermq/data" .Values.config | quote }}}
