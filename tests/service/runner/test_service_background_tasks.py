@@ -21,8 +21,8 @@ TASKS = (
     "client.outbox.relay.relay_receipts:ReceiptTracker._read",
     "client.receiving.receipts:ReceiptSender._send_all",
     "client.receiving.calls.scheduler:HandlerScheduler._renew_and_supervise",
-    "server.key_directory:KeyDirectory._read_changes",
-    "server.key_directory:KeyDirectory.watch",
+    "server.keys.key_directory:KeyDirectory._read_changes",
+    "server.keys.key_directory:KeyDirectory.watch",
 )
 
 

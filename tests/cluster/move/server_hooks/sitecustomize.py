@@ -27,7 +27,7 @@ CURRENT = {
     "cluster.move.queue_reading._PREFETCH": WINDOW,
     "cluster.move.to_journal._POLL_INTERVAL": 0.05,
     "cluster.move.to_journal._SETTLE_TIME": 0.1,
-    "cluster.engine.publisher._FAILOVER_TIMEOUT": NO_FAILOVER,
+    "cluster.engine.publishing.publisher._FAILOVER_TIMEOUT": NO_FAILOVER,
     "server.move_watch._POLL_INTERVAL": 0.05,
 }
 RELEASE_B1 = {
