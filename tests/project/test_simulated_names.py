@@ -64,7 +64,8 @@ RULES = (
     ),
 )
 REPLACED = re.compile(
-    r"ciphermq\._common\.(clock\.source|chance\.\w+|threads\.([A-Z]\w+|shared|standard_pool))"
+    r"ciphermq\._common\.(clock\.source|chance\.\w+)"
+    r"|ciphermq\._common\.process\.threads\.([A-Z]\w+|shared|standard_pool)"
     r"|ciphermq\.transport\.(sockets\.\w+|keepalive_thread\.keep_alive)"
     r"|ciphermq\.client\.receiving\.calls\.watchdog\.watching"
 )
