@@ -59,7 +59,10 @@ class Deployment:
 
     @property
     def python(self) -> list[str]:
-        return ["faketime", "-f", f"@{_text(self.now)}", sys.executable]
+        # faketime names its shared memory after its process id, and leaves that memory behind when
+        # it is killed. It would then refuse to start whenever the same id is used again.
+        start = 'rm -f /dev/shm/sem.faketime_sem_$$ /dev/shm/faketime_shm_$$; exec faketime "$@"'
+        return ["sh", "-c", start, "sh", "-f", f"@{_text(self.now)}", sys.executable]
 
     def run(self, *words: str, broker: bool = True) -> str:
         """Run one of today's commands, and return what it prints."""
