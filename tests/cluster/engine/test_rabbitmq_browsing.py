@@ -112,7 +112,7 @@ async def test_a_receiver_that_stops_after_a_long_listing_keeps_the_order(first,
     # The ack makes RabbitMQ send one more batch. If that batch were still in transit at the
     # cancellation, RabbitMQ would requeue it behind the listed batches, as the manual says.
     (reading,) = first._readers.of("q")
-    await until_async(lambda: reading._taken > reading._prefetch)
+    await until_async(lambda: reading._taken > 8)
     await first.cancel(number, release=True)
     await until_async(lambda: not first._readers.of("q"))
     assert (await receive(first, len(sent) - 1)).ids() == sent[1:]
