@@ -39,6 +39,9 @@ INTENDED: dict[str, list[str]] = {
     "the test's stand-in for the internal `overdue.review` takes no keyword arguments": [
         "test_only_overdue_routes_are_reviewed_and_a_new_message_does_not_wait_for_them[*]",
     ],
+    "`ciphermq dev` stays on loopback in the image, where it used to refuse the image's address": [
+        "test_a_real_deployment_is_refused[options4-*]",
+    ],
 }
 """By reason, the names of tests, with their file if another test has the same name. `*` stands for
 any text. A release empties this list."""
