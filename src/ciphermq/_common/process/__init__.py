@@ -1,1 +1,1 @@
-"""What belongs to the whole process: forks, signals, threads and the debugger."""
+"""Handles forks, signals, threads and debuggers, each of which affects the whole process."""

@@ -1,4 +1,4 @@
-"""What commands can tell from the environment of a broker's container."""
+"""Lets commands detect that a container's environment makes the broker listen everywhere."""
 
 from __future__ import annotations
 

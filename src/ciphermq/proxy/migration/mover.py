@@ -114,7 +114,7 @@ class Mover:
 
     @property
     def leftovers(self) -> list[str]:
-        """What the move has made for its own use and could not remove, each with the reason."""
+        """The temporary objects and permissions that the clean-up failed to remove, and why."""
         return self._cleaner.leftovers
 
     async def proceed(self) -> int:

@@ -1,1 +1,1 @@
-"""Loads, reloads and watches the server's certificates and CRLs, and those of its clients."""
+"""Loads and reloads the server's certificates and CRLs, and tracks when certificates expire."""

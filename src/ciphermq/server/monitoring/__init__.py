@@ -1,1 +1,1 @@
-"""What operators see of a server: logs, metrics, health checks and warnings."""
+"""Provides a server's logs, metrics, health checks and warnings to its operators."""

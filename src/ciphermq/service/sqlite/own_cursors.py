@@ -26,8 +26,8 @@ class OwnCursors:
     """
 
     def __init__(self, db: sqlite3.Connection) -> None:
-        # The methods of a monitoring agent's proxy can't be replaced. But they call those of the
-        # real connection.
+        # A monitoring agent may wrap the connection in a proxy, whose methods we can't replace. The
+        # proxy passes each call to the real connection, so we replace that connection's methods.
         self._db = db = failures.unwrapped(db)
         self._opened: WeakSet[sqlite3.Cursor | sqlite3.Blob] = WeakSet()
         """Also has the cursors of earlier blocks, because the application may use those again."""

@@ -38,8 +38,8 @@ class StandingAuthoriser:
     """The authoriser of one connection that the service has opened for a handler."""
 
     def __init__(self, db: sqlite3.Connection) -> None:
-        # The methods of a monitoring agent's proxy can't be replaced. But they call those of the
-        # real connection.
+        # A monitoring agent may wrap the connection in a proxy, whose methods we can't replace. The
+        # proxy passes each call to the real connection, so we replace that connection's methods.
         self._db = db = failures.unwrapped(db)
         self._set_authorizer = db.set_authorizer
         self._set_trace_callback = db.set_trace_callback

@@ -1,1 +1,1 @@
-"""What the servers of a cluster tell and ask each other."""
+"""Sends notices and questions between a cluster's servers, and counts the live servers."""
