@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from support.released import environment
+from support.sql.databases import Database
 from support.sql.postgres import shared_postgres
 from support.suite import extended, leftovers
 from support.suite.soak import SOAK
@@ -118,3 +119,18 @@ def test_a_setting_that_is_left_on_the_shared_database_fails_its_own_test_alone(
     finally:
         database.execute(f"ALTER DATABASE {database.name} RESET lock_timeout")
         shared_postgres()
+
+
+@pytest.fixture(scope="module")
+def held_database():
+    return Database.create(shared_postgres())
+
+
+def test_a_server_that_a_modules_fixture_holds_is_checked_after_every_test(held_database) -> None:
+    leftovers.run_due_checks()  # as after the module's first test
+    held_database.execute(f"ALTER DATABASE {held_database.name} SET lock_timeout = '1s'")
+    try:
+        with pytest.raises(pytest.fail.Exception, match="the setting lock_timeout=1s"):
+            leftovers.run_due_checks()
+    finally:
+        held_database.execute(f"ALTER DATABASE {held_database.name} RESET lock_timeout")
