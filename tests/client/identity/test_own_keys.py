@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import stat
+import traceback
+from collections.abc import Callable
 from pathlib import Path
 
 import pytest
@@ -11,8 +13,8 @@ from hypothesis import strategies as st
 
 from ciphermq.client.identity import sealing_keys
 from ciphermq.client.identity.identity import KEY_RECORD_LIFETIME
-from ciphermq.client.identity.sealing_keys import KEY_RECORD_RENEWAL, SealingKeys
-from ciphermq.errors import IdentityError, PassphraseError
+from ciphermq.client.identity.sealing_keys import KEY_RECORD_RENEWAL, SealingKeys, UnapprovedKey
+from ciphermq.errors import AlgorithmNotApproved, IdentityError, PassphraseError
 from ciphermq.protocol import keyrecord
 from ciphermq.protocol.keyrecord import KeyRecord
 from ciphermq.protocol.suites import Suite
@@ -224,3 +226,20 @@ def test_an_unparsable_record_is_replaced(keys: SealingKeys) -> None:
     path = keys.directory / "record.pem"
     path.write_bytes(armour("CIPHERMQ KEY RECORD", b"of some other program"))
     assert record(keys).version == first.version + 1
+
+
+@pytest.mark.parametrize(
+    "use",
+    [lambda key: key.suite, lambda key: key.public_key, lambda key: key.unwrap(b"", b"")],
+    ids=["suite", "public_key", "unwrap"],
+)
+def test_a_key_that_fips_mode_forbids_keeps_no_frames_of_earlier_calls(
+    use: Callable[[UnapprovedKey], object],
+) -> None:
+    key = UnapprovedKey(b"id", AlgorithmNotApproved("X25519 is not approved"))
+    frames = []
+    for _ in range(3):
+        with pytest.raises(AlgorithmNotApproved, match="X25519 is not approved") as raised:
+            use(key)
+        frames.append(len(traceback.extract_tb(raised.value.__traceback__)))
+    assert frames == [frames[0]] * 3

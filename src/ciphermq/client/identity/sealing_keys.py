@@ -358,19 +358,21 @@ class UnapprovedKey:
 
     def __init__(self, key_id: bytes, error: AlgorithmNotApproved) -> None:
         self.key_id = key_id
-        self._error = error
+        # An exception that is raised again keeps the frames of all earlier raises, with their
+        # payloads. So keep only the text, and make a new exception each time.
+        self._reason = str(error)
 
     @property
     def suite(self) -> Suite:
-        raise self._error
+        raise AlgorithmNotApproved(self._reason)
 
     @property
     def public_key(self) -> bytes:
-        raise self._error
+        raise AlgorithmNotApproved(self._reason)
 
     def unwrap(self, wrap: bytes, info: bytes) -> bytes:
         """See `ciphermq.crypto.keystore.interface.Opener`."""
-        raise self._error
+        raise AlgorithmNotApproved(self._reason)
 
 
 def read_state(directory: Path, mounted: Mapping[str, Path] | None = None) -> SealingKeysState:
