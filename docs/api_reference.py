@@ -349,9 +349,7 @@ class _Writer:
         internal = [name for name, text in attributes.items() if text.startswith(INTERNAL)]
         internal += [each.short_name for each in members if each.doc.internal]
         members = [each for each in members if not each.doc.internal]
-        rows = {name: text for name, text in attributes.items() if name not in internal}
-        rows |= {each.short_name: _property(each) for each in members if each.is_property}
-        if rows:
+        if rows := _attribute_rows(entry):
             self._parts += ["**Attributes**", self._items(entry, "Attributes", rows)]
         if internal:
             names = ", ".join(f"`{name}`" for name in internal)
@@ -393,7 +391,10 @@ class _Writer:
                 doc.paragraphs.append(f"There is no argument {' or '.join(missing)}.")
             ending = ", with these differences:" if doc else "."
             shared = "Arguments and details" if "Args" in entry.doc.items else "Details"
-            doc.paragraphs.insert(0, f"{summary} {shared} are as in {link}{ending}")
+            pointer = f"{shared} are as in {link}{ending}"
+            # A twin's section has only its differences, so that they stand out.
+            is_repeated = summary == twin.doc.paragraphs[0]
+            doc.paragraphs.insert(0, pointer if is_repeated else f"{summary} {pointer}")
             if "\n" in signature and _arguments(entry) == _arguments(twin):
                 signature = _signature(entry, ["..."])
         self._parts.append(f"{level} {HEADINGS.get(entry.name, entry.name)}")
@@ -417,6 +418,9 @@ class _Writer:
     def _items(self, entry: Entry, section: str, items: dict[str, str]) -> str:
         """Return a list whose last row links to the earlier list that shares most of its text."""
         lists = self._lists.setdefault(section, {})
+        twin = self._written.get(_twin_name(entry.name))
+        if section == "Attributes" and twin is not None and twin is not entry:
+            lists.setdefault(twin.name, _attribute_rows(twin))  # it may be on another page
         first = min(lists, key=lambda name: _words(_changed(items, lists[name])), default="")
         own = _changed(items, lists.get(first, {}))
         shared = _changed(items, own)
@@ -432,6 +436,14 @@ class _Writer:
 
 def _list(items: dict[str, str]) -> str:
     return "\n".join(f"- `{name}`: {text}" for name, text in items.items())
+
+
+def _attribute_rows(entry: Entry) -> dict[str, str]:
+    """Return the texts of a class's attributes and properties, except the internal ones."""
+    attributes = entry.doc.items.get("Attributes", {})
+    rows = {name: text for name, text in attributes.items() if not text.startswith(INTERNAL)}
+    properties = (each for each in entry.members() if each.is_property and not each.doc.internal)
+    return rows | {each.short_name: _property(each) for each in properties}
 
 
 def _common_errors(methods: Sequence[Entry]) -> dict[str, str]:

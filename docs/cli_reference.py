@@ -15,9 +15,17 @@ from ciphermq.cli.common import help_pages
 from ciphermq.cli.main import make_app
 
 LONG_HELP = 10
-"""From this many words, an option's help is printed only once, and later commands link to it."""
+"""From this many words, a parameter's help is printed once, and later commands link to it."""
 
 _CONNECTION = ("--identity", "--url", "--home", "--passphrase-file", "--pin-file", "--timeout")
+
+_GENERAL = {
+    "server": ("--config",),
+    "purge": ("--yes",),
+    "identity add": ("--no-passphrase",),
+    "hsm list": ("--module", "--token"),
+}
+"""The other options that many commands have, each under a command that has it."""
 
 _USAGE = """\
 If a command takes arguments, its section begins with a usage line. Arguments in brackets are
@@ -105,13 +113,17 @@ def command_page(notice: str = "") -> str:
     """Return the page "The command line", with `notice` below its title."""
     found = commands()
     client, admin = found["send"].options(*_CONNECTION), found["purge"].options(*_CONNECTION)
-    general = found["send"].options("--json")
+    (json_option,) = found["send"].options("--json")
+    without_json = [name for name, each in found.items() if json_option not in each.parameters]
+    general = [each for name, names in _GENERAL.items() for each in found[name].options(*names)]
     sets = {"[client options](#client-options)": client, "[admin options](#admin-options)": admin}
     page = [
         f"# The command line\n\n{notice}{_USAGE}",
         _statuses(),
         _VALUES,
         "## Options that many commands have",
+        f"Every command has the following option, except {', '.join(map(_link, without_json))}:",
+        json_option.row,
         'A command\'s last line, which begins with "Also", says which of these options it has.',
         "\n".join(each.row for each in general),
         "### Client options",
@@ -122,7 +134,8 @@ def command_page(notice: str = "") -> str:
     ]
     explained: dict[Parameter, str] = {}
     for command in found.values():
-        own, links = command.parameters, []
+        own = [each for each in command.parameters if each != json_option]
+        links = []
         for link, options in sets.items():
             if set(options) <= set(own):
                 own = [each for each in own if each not in options]
@@ -137,17 +150,20 @@ def command_page(notice: str = "") -> str:
 
 
 def _rows(command: str, own: list[Parameter], explained: dict[Parameter, str]) -> Iterator[str]:
-    """Yield a command's rows. `explained` maps each long option to the command that printed it."""
+    """Yield a command's rows. `explained` has the first command with each long parameter."""
     for each in own:
-        if each.name and len(each.help.split()) >= LONG_HELP:
+        if len(each.help.split()) >= LONG_HELP:
             explained.setdefault(each, command)
     for first, group in groupby(own, key=lambda each: explained.get(each, command)):
         if first == command:
             yield from (each.row for each in group)
         else:
-            link = f"[`{first}`](#ciphermq-{first.replace(' ', '-')})"
             spellings = ", ".join(f"`{each.spelling}`" for each in group)
-            yield f"- {spellings}: As in {link}."
+            yield f"- {spellings}: As in {_link(first)}."
+
+
+def _link(command: str) -> str:
+    return f"[`{command}`](#ciphermq-{command.replace(' ', '-')})"
 
 
 def _names(options: list[Parameter]) -> str:

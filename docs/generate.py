@@ -90,9 +90,7 @@ prints nothing.
 
 You can safely run a set-up script twice: adding an entry that already exists with the same values
 does nothing. If the values differ, `BACKEND ADD` fails, while `BACKEND REPLACE` and `FARM ADD`
-replace the entry. `BACKEND DELETE` fails while the backend belongs to a farm. A map may name a farm
-or backend that doesn't exist yet. Until it exists, the proxy closes that virtual host's sessions
-with reply code 320, so that clients try again.
+replace the entry.
 
 """
 
@@ -289,9 +287,9 @@ _STATISTICS = """
 
 ### Statistics as in amqpprox
 
-`STAT LISTEN json|human [filter]` prints a line each second until its reader disconnects.
-`STAT SEND host port` sends the same values to statsd, one metric in each datagram. The first two
-values below are current counts, and the others cover the last second.
+[`STAT LISTEN` and `STAT SEND`](proxy-control.md#stat) report the same values. `STAT SEND` puts one
+metric in each datagram. The first two values below are current counts, and the others cover the
+last second.
 
 | member | |
 | --- | --- |
@@ -347,10 +345,8 @@ number of writes, even in one. The proxy buffers whatever follows Open until the
 The proxy accepts heartbeats at every step of the handshake. While a client waits for a broker, the
 proxy itself sends heartbeats to that client.
 
-The proxy chooses a broker after Open, which names the virtual host. It waits for the broker's Start
-and then sends StartOk, TuneOk and Open in one write. That saves two round trips. If the proxy
-doesn't know the broker's limits yet, it waits for Tune before sending TuneOk and Open. The proxy
-sends no login before Start, because the peer might not be a broker. The proxy never forwards a
+The proxy chooses a broker after Open, which names the virtual host. The proxy sends no login
+before the broker's Start, because the peer might not be a broker. The proxy never forwards a
 certificate login (EXTERNAL), since the broker would see the proxy's certificate instead of the
 client's. Such a client gets 403 unless [`AUTH EXTERNAL`](proxy-control.md#auth) maps its
 certificate to a broker user.

@@ -19,12 +19,16 @@ def test_each_command_leads_to_exactly_its_own_arguments_and_options() -> None:
     sets = {"client": client, "admin": client | options_of("Admin options")}
     shared = client | options_of("Options that many commands have")
     assert len(commands()) > 80
+    without_json = re.findall(r"\[`(.+?)`\]", sections["Options that many commands have"])
     for command in commands().values():
-        rows = []
+        rows = [] if command.name in without_json else [shared["--json"]]
         for line in sections[f"ciphermq {command.name}"].splitlines():
             names = re.findall(r"`(?:-\w, )?(--[\w-]+)", line)
             if other := re.search(r": As in \[`(.+)`\]", line):
-                rows += [options_of(f"ciphermq {other[1]}")[name] for name in names]
+                spellings = re.findall(r"`(.+?)`", line[: other.start()])
+                starts = tuple(f"- `{each}`: " for each in spellings)
+                explained = sections[f"ciphermq {other[1]}"].splitlines()
+                rows += [row for row in explained if row.startswith(starts)]
             elif line.startswith("Also "):
                 rows += [shared[name] for name in names]
                 for kind in re.findall(r"\[(\w+) options\]", line):
