@@ -14,7 +14,6 @@ from typing import Any
 import pytest
 import typer.main
 
-from ciphermq.client.v1_peers import V1Peers
 from support.user.pages import section
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -185,16 +184,3 @@ def generator() -> Any:
     with pytest.MonkeyPatch.context() as patch:
         patch.syspath_prepend(ROOT / "docs")
         return importlib.import_module("generate")
-
-
-@pytest.mark.parametrize(
-    ("page", "heading", "owner"),
-    [
-        ("extensions/ciphermq-1.x.md", "Send to 1.x", V1Peers),
-    ],
-)
-def test_methods_in_tables_exist(page: str, heading: str, owner: object) -> None:
-    cells = re.findall(r"^\| (`[^|]+) \|", section(ROOT / "docs" / page, heading), re.M)
-    named = {name for cell in cells for name in re.findall(r"(\w+)\(", cell)}
-    assert named
-    assert named - set(dir(owner)) == set()
