@@ -13,6 +13,7 @@ import sqlite3
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager
+from types import SimpleNamespace
 
 import pytest
 import wrapt
@@ -123,6 +124,10 @@ def handle(service, broker, *payloads):
     broker.wait_until_idle(allow_errors=True)
 
 
+def new_call():
+    return SimpleNamespace(handler_timeout=60.0, has_succeeded=False)
+
+
 def end_call(ending, message):
     if ending == "raise":
         raise ValueError("a bad row")
@@ -212,31 +217,32 @@ def test_cursors_and_blobs_end_on_the_services_own_connections(stack, service, f
 
 @pytest.mark.parametrize("ending", ["return", "raise"])
 @pytest.mark.parametrize("stack", [Sessions], indirect=True)
-def test_a_session_that_a_handler_leaves_open_is_rolled_back(
-    ending, stack, service, file, broker, monkeypatch
+def test_a_session_that_a_handler_leaves_open_is_rolled_back_and_its_job_runs_again(
+    ending, stack, service, file, broker
 ):
-    monkeypatch.setattr(call_locks, "_COMMIT_WAIT", 0.05)
     kept = []
 
-    @service.handler(senders="billing", transaction=False)
+    @service.handler(senders="billing", transaction=False, timeout=0.5)
     def job(ending: str, message):
         kept.append(db := stack.connect())
-        stack.execute(db, "INSERT INTO copies VALUES (1)")
-        end_call(ending, message)
+        stack.execute(db, f"INSERT INTO copies VALUES ({len(kept)})")
+        if len(kept) == 1:
+            end_call(ending, message)
+        else:
+            db.commit()
 
     broker.run(service, database=stack.database)
     handle(service, broker, ending)
     assert_unlocked(file)
-    assert run(file, "SELECT number FROM copies") == [0]
+    assert run(file, "SELECT number FROM copies") == [2, 0]
     with pytest.raises(PendingRollbackError):
         kept[0].commit()
 
 
 @pytest.mark.parametrize("stack", [Sessions], indirect=True)
 def test_a_session_that_a_handler_passes_on_can_commit_and_a_dropped_one_causes_no_wait(
-    stack, service, file, broker, monkeypatch, caplog
+    stack, service, file, broker, caplog
 ):
-    monkeypatch.setattr(call_locks, "_COMMIT_WAIT", 3600)
     threads = ThreadPoolExecutor(1)
 
     def commit_after_the_call(db):
@@ -244,7 +250,7 @@ def test_a_session_that_a_handler_passes_on_can_commit_and_a_dropped_one_causes_
             until(lambda: "left a transaction open" in caplog.text)
             db.commit()
 
-    @service.handler(senders="billing", transaction=False)
+    @service.handler(senders="billing", transaction=False, timeout=3600)
     def job(number: int):
         stack.execute(db := stack.connect(), f"INSERT INTO copies VALUES ({number})")
         if number == 1:
@@ -254,6 +260,26 @@ def test_a_session_that_a_handler_passes_on_can_commit_and_a_dropped_one_causes_
     with threads:
         handle(service, broker, 1)
     handle(service, broker, 2)
+    assert run(file, "SELECT number FROM copies") == [1]
+
+
+def test_a_session_may_be_committed_until_the_handlers_timeout(file, monkeypatch):
+    """Release 2.0.0b7 waited for such a commit, so a slow thread must not lose its writes."""
+    with closing(Sessions(file)) as stack, stack.connect() as db:
+        Service("billing", database=stack.database)
+        seconds = [0]
+
+        def sleep(_):
+            seconds[0] += 1
+            if seconds[0] == 59:
+                db.commit()
+
+        source = SimpleNamespace(monotonic=lambda: seconds[0], sleep=sleep)
+        monkeypatch.setattr(call_locks, "clock", SimpleNamespace(source=source))
+        with call_locks.releasing_locks(call := new_call()):
+            stack.execute(db, "INSERT INTO copies VALUES (1)")
+            call.has_succeeded = True
+    assert call.has_succeeded
     assert run(file, "SELECT number FROM copies") == [1]
 
 
@@ -331,7 +357,7 @@ def test_a_kept_connection_that_has_only_read_since_its_write_stays_usable(endin
     event.listen(engine, "begin", lambda connection: connection.exec_driver_sql("BEGIN"))
     Service("billing", database=engine)
     with engine.connect() as kept:
-        with call_locks.releasing_locks():
+        with call_locks.releasing_locks(new_call()):
             kept.execute(text("INSERT INTO copies VALUES (1)"))
             getattr(kept, ending)()
             kept.execute(text(QUERY)).all()
@@ -362,7 +388,7 @@ def test_a_commit_that_fails_behind_a_reader_leaves_no_lock_in_the_pool(file):
         with (
             closing(sqlite3.connect(file)) as reader,
             closing(reader.execute(QUERY)),
-            call_locks.releasing_locks(),
+            call_locks.releasing_locks(new_call()),
             stack.connect() as db,
         ):
             stack.execute(db, "INSERT INTO copies VALUES (1)")

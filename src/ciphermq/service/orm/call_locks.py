@@ -18,11 +18,8 @@ from weakref import WeakKeyDictionary, WeakSet
 
 from ciphermq._common import clock
 from ciphermq._common.telemetry import get_logger
+from ciphermq.client.receiving.calls.call import HandlerCall
 
-_COMMIT_WAIT: Final = 3.0
-"""How many seconds another thread has to commit a session that a handler has passed to it. Other
-writers wait meanwhile, and by default `sqlite3` lets them wait for five seconds.
-"""
 _POLL_INTERVAL: Final = 0.01
 
 _log = get_logger("client")
@@ -48,22 +45,29 @@ class _CallLocks:
         self.writers: WeakSet[Any] = WeakSet()
         """The SQLAlchemy connections on which the call's own thread has uncommitted writes."""
 
-    def release(self, *, has_failed: bool) -> None:
+    def release(self, call: HandlerCall, *, has_failed: bool) -> None:
         self._end_queries(has_failed=has_failed)
         if not self._has_write_lock():
             return
         _log.warning(
             "a handler has left a transaction open, which holds SQLite's write lock: it is rolled "
-            "back, unless another thread is about to commit it",
+            "back, unless another thread commits it within the handler's timeout",
             remedy="open each session in a `with` block, and commit before the handler returns",
         )
         if not has_failed:
-            self._wait_for_commit()
-        for connection in filter(_is_writing, self.writers):
+            self._wait_for_commit(call.handler_timeout)
+        for connection in (uncommitted := list(filter(_is_writing, self.writers))):
             connection.connection.driver_connection.rollback()
             # The application may still have the session. If it went on, it would commit only the
             # second half of its transaction. An invalidated connection raises an error instead.
             connection.invalidate()
+        if uncommitted and call.has_succeeded:
+            # The job's writes are undone. If its message counted as done, they would be lost.
+            call.has_succeeded = False
+            raise TimeoutError(
+                "the handler has left a transaction open, and nobody has committed it within "
+                f"{call.handler_timeout:g} s: commit before the handler returns"
+            )
 
     def _end_queries(self, *, has_failed: bool) -> None:
         for reference in self.queries.keyrefs():
@@ -77,12 +81,12 @@ class _CallLocks:
     def _has_write_lock(self) -> bool:
         return any(map(_is_writing, self.writers))
 
-    def _wait_for_commit(self) -> None:
+    def _wait_for_commit(self, timeout: float) -> None:
         """Give another thread time to commit, because the message is about to count as done."""
         # Nobody can commit a session that the handler has just dropped. Only a reference cycle
         # keeps that session alive, and SQLAlchemy rolls it back when it is freed.
         gc.collect()
-        end = clock.source.monotonic() + _COMMIT_WAIT
+        end = clock.source.monotonic() + timeout
         while self._has_write_lock() and clock.source.monotonic() < end:
             clock.source.sleep(_POLL_INTERVAL)
 
@@ -91,8 +95,11 @@ _current: ContextVar[_CallLocks | None] = ContextVar("ciphermq_call_locks", defa
 
 
 @contextmanager
-def releasing_locks() -> Iterator[None]:
-    """Wrap a handler's call. Afterwards, end its queries and roll back its open transactions."""
+def releasing_locks(call: HandlerCall) -> Iterator[None]:
+    """Wrap a handler's call. Afterwards, end its queries and roll back its open transactions.
+
+    Raises `TimeoutError` if that undoes the writes of a job that would otherwise count as done.
+    """
     locks = _CallLocks()
     token = _current.set(locks)
     has_failed = True
@@ -101,7 +108,7 @@ def releasing_locks() -> Iterator[None]:
         has_failed = False
     finally:
         _current.reset(token)
-        locks.release(has_failed=has_failed)
+        locks.release(call, has_failed=has_failed)
 
 
 def note_query(query: Query) -> None:
