@@ -113,9 +113,9 @@ class ClusterAssembly:
             failure = f"{POLICIES_UNREADABLE}: {error}"
             return PolicyCheck(False, "RabbitMQ's policies were not checked", [failure])
         verdict = "see the warnings" if warnings else "none is harmful"
-        if replicas := await replica_warning(api):
-            warnings.append(replicas)
-        return PolicyCheck(True, f"RabbitMQ's policies were checked: {verdict}", warnings)
+        replicas = await replica_warning(api)
+        summary = f"RabbitMQ's policies were checked: {verdict}"
+        return PolicyCheck(True, summary, warnings, (replicas,) if replicas else ())
 
     async def warn_of_stranded_messages(self, settings: ServerSettings) -> None:
         """Log a warning if messages are left in the engine that this server doesn't use."""

@@ -48,6 +48,10 @@ class PolicyCheck(NamedTuple):
     checked: bool
     summary: str
     warnings: list[str]
+    advice: tuple[str, ...] = ()
+    """Further warnings, which don't fail ``--strict``. They describe the cluster's present state,
+    such as a node that is down, and a deploy of an unchanged configuration must still go ahead.
+    """
 
 
 class ClusterExtension(Protocol):

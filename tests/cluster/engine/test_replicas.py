@@ -115,7 +115,9 @@ async def test_the_configuration_check_gives_the_command_for_this_vhost_alone(
     cluster: DescribedCluster,
 ) -> None:
     cluster.members = {f"q{number}": "ab" for number in range(2000)}
-    (warning,) = (await ClusterAssembly().check_config(cluster.section)).warnings
+    found = await ClusterAssembly().check_config(cluster.section)
+    assert not found.warnings, "a node that is down would fail `config check --strict`"
+    (warning,) = found.advice
     assert "'q0'" in warning
     assert "1,997 more" in warning
     *command, pattern = shlex.split(warning.split("`")[1])

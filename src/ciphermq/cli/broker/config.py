@@ -28,7 +28,8 @@ def check(
     warns of settings that can have no effect, of a CA's or a client's keys in storage.directory,
     and of connections to RabbitMQ or PostgreSQL over a network without verified TLS. It connects
     only to engine.management_urls, to warn of RabbitMQ policies that can lose messages, and of
-    queues that lack replicas. At the end it lists which security features are on and off.
+    queues that lack replicas, which don't fail --strict. At the end it lists which security
+    features are on and off.
     """
     from ciphermq.cli.common import protections
     from ciphermq.cli.systemd.key_search import storage_warnings
@@ -67,6 +68,7 @@ def check(
     ]
     if strict and (faults := [*warnings, *settings.left_out]):
         raise ConfigError(f"{path}: {'. '.join(faults)}")
+    warnings += policies.advice if policies else ()
     over_zmq = f"{ZMQ_SCHEME}://{zmq}" if zmq is not None else None
     if as_json:
         found = {
