@@ -12,7 +12,7 @@ from ciphermq.cluster.engine.browsing.scan import QueueScan
 from ciphermq.cluster.engine.reading import reader
 from ciphermq.errors import NotFound
 from ciphermq.protocol.topology import QueueSpec
-from support.queues.engine_kit import consume, receive
+from support.queues.engine_kit import WAIT, consume, receive
 from support.queues.operator_conformance import fill, fill_dead, listed
 from support.waiting import until_async
 
@@ -109,13 +109,37 @@ async def test_a_receiver_that_stops_after_a_long_listing_keeps_the_order(first,
     number, sink = await consume(first, credit=8)
     await until_async(lambda: bool(sink.got))
     await first.ack(sink, sink.got[0].tag, None)
-    # The ack makes RabbitMQ send one more batch. If that batch were still in transit at the
-    # cancellation, RabbitMQ would requeue it behind the listed batches, as the manual says.
-    (reading,) = first._readers.of("q")
-    await until_async(lambda: reading._taken > 8)
     await first.cancel(number, release=True)
     await until_async(lambda: not first._readers.of("q"))
     assert (await receive(first, len(sent) - 1)).ids() == sent[1:]
+
+
+async def test_a_reader_that_stops_just_after_an_ack_keeps_the_order(first):
+    """The ack makes RabbitMQ send another batch, which races with the consumer's cancellation."""
+    sent = await fill(first, 30)
+    await listed(first, "q")
+    for oldest in sent[:20]:
+        number, sink = await consume(first, credit=2)
+        await until_async(lambda: len(sink.got) == 2)  # noqa: B023
+        assert sink.got[0].batch_id == oldest
+        await first.ack(sink, sink.got[0].tag, None)
+        await first.cancel(number, release=True)
+        (reading,) = first._readers.of("q")
+        await reading._send_acks()
+        await first._manager.requeue_ready(reading)
+    assert (await receive(first, 10)).ids() == sent[20:]
+
+
+async def test_a_reader_stops_even_if_a_batch_in_transit_never_arrives(first, monkeypatch):
+    monkeypatch.setattr(reader, "_TRANSIT_TIMEOUT", 0.05)
+    await fill(first, 5)
+    _, sink = await consume(first, credit=1)
+    await until_async(lambda: bool(sink.got))
+    (reading,) = first._readers.of("q")
+    reading._ignores_deliveries = True
+    await first.ack(sink, sink.got[0].tag, None)
+    await asyncio.wait_for(reading.stop(), WAIT)
+    assert not reading.consumers
 
 
 async def test_a_redrive_with_a_count_does_not_wait_for_each_confirmation(first, monkeypatch):

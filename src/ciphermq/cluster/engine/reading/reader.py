@@ -15,7 +15,7 @@ from __future__ import annotations
 import asyncio
 import re
 from collections.abc import Awaitable, Callable, Iterator
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from typing import Any, Final
 
 from aiormq import Channel
@@ -75,6 +75,11 @@ _REQUEUE_POLL_INTERVAL: Final = 0.005
 _REQUEUE_POLLS: Final = 20
 """How many times to check whether requeued messages are back in the queue. The wait is bounded
 because another consumer may take them."""
+_TRANSIT_POLL_INTERVAL: Final = 0.005
+_TRANSIT_TIMEOUT: Final = 1.0
+"""The most seconds that a reader waits for batches in transit before it cancels its consumers. The
+wait is bounded because a faulty node may never deliver those batches.
+"""
 _UNKNOWN: Final = "", ""
 _TIMED_OUT: Final = re.compile(
     r"PRECONDITION_FAILED - delivery acknowledgement on channel \d+ timed"
@@ -463,9 +468,7 @@ class QueueReader:
             return
         channel = await self._open()
         if not wanted:
-            self._prefetch = 0
-            while self._consumers:
-                await channel.basic_cancel(self._consumers.pop())
+            await self._cancel_consumers(channel)
             return
         # Each increase needs another RabbitMQ consumer. So at least double the prefetch, to keep
         # the number of consumers small.
@@ -480,6 +483,29 @@ class QueueReader:
         self._prefetch += more
         if self.counts_messages:
             self.adjust()  # the new consumer's batches may have arrived before its confirmation
+
+    async def _cancel_consumers(self, channel: Channel) -> None:
+        """Cancel RabbitMQ's consumers, once the batches in transit to them have arrived.
+
+        RabbitMQ requeues a batch that is in transit to a cancelled consumer, behind all batches
+        that were requeued earlier, for example by a listing. So we wait until the prefetch is full
+        or the queue is empty. The caller holds `_busy`, which holds back any further acks.
+        """
+        loop = asyncio.get_running_loop()
+        deadline = loop.time() + _TRANSIT_TIMEOUT
+        taken_when_full = self._taken + self._prefetch - self._used_prefetch()
+        # A client may start consuming during the wait. With no prefetch, `adjust` then schedules a
+        # new RabbitMQ consumer, instead of relying on the consumers that we are about to cancel.
+        self._prefetch = 0
+        await self._send_acks()
+        while self._consumers and self._taken < taken_when_full and loop.time() < deadline:
+            found = await channel.queue_declare(self.name, passive=True)
+            # We are still a consumer, so a count of no consumers comes from a slow leader.
+            if found.consumer_count and not found.message_count:
+                break
+            await asyncio.sleep(_TRANSIT_POLL_INTERVAL)
+        while self._consumers:
+            await channel.basic_cancel(self._consumers.pop())
 
     async def stop(self) -> None:
         """Cancel RabbitMQ's consumers until `resume`."""
@@ -659,8 +685,14 @@ class QueueReader:
             self._unsettled.pop(tag, None)
             self._acked.add(*self._unacked[tag])
             if not self._acks:
-                asyncio.get_running_loop().call_soon(lambda: self._start(self._send_acks()))
+                asyncio.get_running_loop().call_soon(lambda: self._start(self._send_acks_safely()))
             self._acks.add(tag)
+
+    async def _send_acks_safely(self) -> None:
+        # A reader without prefetch may be cancelling its consumers, and an ack would put another
+        # batch in transit to them. So such a reader sends its acks only when it is not busy.
+        async with nullcontext() if self._prefetch else self._busy:
+            await self._send_acks()
 
     async def _send_acks(self) -> None:
         channel, acks, self._acks = self._channel, self._acks, set()
@@ -734,8 +766,8 @@ class QueueReader:
 
     async def flush(self) -> None:
         """Wait until RabbitMQ has read all acks and requeues that were sent."""
-        await self._send_acks()
         async with self._busy:
+            await self._send_acks()
             channel = self._channel
             if channel is None:
                 return
