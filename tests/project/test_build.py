@@ -71,7 +71,7 @@ def compiled_in(wheel: Path) -> set[str]:
     """The names of its compiled modules."""
     with zipfile.ZipFile(wheel) as packed:
         names = [Path(name).name for name in packed.namelist()]
-    assert not [name for name in names if name.endswith(".c")]
+    assert not [name for name in names if name.endswith((".c", ".h"))]
     return {name.partition(".")[0] for name in names if name.endswith(".so")}
 
 
