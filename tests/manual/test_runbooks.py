@@ -17,7 +17,7 @@ import pytest
 from cryptography.hazmat.primitives.serialization import Encoding
 from machines import SET_UP, TIMEOUT, Machines, machines
 
-from ciphermq import Identity, Service, deployment, sync
+from ciphermq import Identity, Receipts, Service, deployment, sync
 from ciphermq._common import clock
 from ciphermq._common.limits import DAY
 from ciphermq.client.identity import files
@@ -30,6 +30,7 @@ from ciphermq.errors import (
     TransportError,
     UntrustedSender,
 )
+from ciphermq.testing.processes import free_port
 from support.user import runbooks
 from support.user.runbooks import running
 from support.waiting import until
@@ -313,6 +314,60 @@ def test_the_runbook_restores_the_ca_and_keeps_its_revocations(production: Produ
     production.check_refused("shop")
     assert production.receive(1) == ["kept"]
     assert "warning" not in production.do(TIMER)
+
+
+def test_services_go_on_after_the_runbook_for_a_lost_key(
+    machines: Machines, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """Alice runs throughout. Bob's Outbox has rows from before and after his key was replaced."""
+    home = deployment.make(
+        Path("ciphermq"), now_ms=clock.now_ms(), passphrase=None, port=free_port()
+    )
+    machines.do("ciphermq identity add alice bob --no-passphrase")
+    machines.start(["server", "--config", str(home.config)]).wait_for("ciphermq ready on", TIMEOUT)
+    operator = Production(machines, capsys)
+    move, replace, cancel, *confirm = runbooks.commands(
+        "runbooks/ca", "A client's private key is lost"
+    )
+    handled: dict[str, list[str]] = {"alice": [], "bob": []}
+
+    def service(name: str) -> Service:
+        receipts = Receipts(resend_after=0.5)
+        made = Service(name, database=f"{name}.db", identity=home.identity(name), receipts=receipts)
+
+        @made.handler(senders=["alice", "bob"])
+        def note(text: str, db: object) -> None:
+            handled[name].append(text)
+
+        return made
+
+    def send(sender: Service, to: str, text: str, key: str | None = None) -> str:
+        with sender.transaction() as db:
+            return sender.send(db, text, to=to, key=key)
+
+    def wait_until_done(sender: Service, sent: list[str]) -> None:
+        until(lambda: all(sender.state(each).status == "done" for each in sent), seconds=TIMEOUT)
+
+    alice, bob = service("alice"), service("bob")
+    with running(alice):
+        with running(bob):
+            wait_until_done(alice, [send(alice, "bob", "first")])
+        lost = [send(bob, "alice", "lost", key) for key in (None, "account") * 150]
+        orders = [send(alice, "bob", f"before {number}") for number in range(3)]
+        operator.do(move.partition("#")[0])
+        operator.do(replace)
+        bob = service("bob")
+        invoices = [send(bob, "alice", "invoice", key) for key in (None, "account")]
+        with running(bob):
+            operator.do(f"{cancel} --yes")
+            for command in confirm:
+                operator.do(command.partition("#")[0])
+            orders.append(send(alice, "bob", "trusted"))
+            wait_until_done(alice, orders)
+            wait_until_done(bob, invoices)
+            assert {bob.state(each).status for each in lost} == {"failed"}
+    assert sorted(handled["bob"]) == ["before 0", "before 1", "before 2", "first", "trusted"]
+    assert handled["alice"] == ["invoice", "invoice"]
 
 
 def test_a_retired_service_is_locked_out_and_gets_no_messages(production: Production) -> None:

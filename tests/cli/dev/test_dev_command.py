@@ -6,6 +6,8 @@ import asyncio
 import fcntl
 import os
 import re
+import shlex
+import shutil
 import signal
 import socket
 from collections.abc import Iterator
@@ -22,7 +24,7 @@ from ciphermq.cli.dev.local_deployment import LocalDeployment
 from ciphermq.cli.dev.log import MergedLog, lines_of
 from ciphermq.cli.main import run
 from ciphermq.client.identity.files import IdentitySettings
-from ciphermq.errors import UsageError
+from ciphermq.errors import AuthorityError, UsageError
 from ciphermq.server.settings import load_server_settings
 from ciphermq.server.storage.presence import is_server_absent, server_present
 from ciphermq.testing.processes import free_port
@@ -323,3 +325,16 @@ async def test_any_output_is_logged_as_text_after_its_source(capsys) -> None:
         log.write("billing", line)
     expected = ["red", r"a\rb\x1b[2J", "\ufffd", "x" * 1000]
     assert capsys.readouterr().out.splitlines() == [f"billing | {line}" for line in expected]
+
+
+async def test_a_lost_identity_is_reported_with_the_command_that_replaces_it(
+    tmp_path: Path,
+) -> None:
+    home = tmp_path / "my home"
+    made = LocalDeployment(home, free_port(), MergedLog([]))
+    assert run(["identity", "add", "billing", "--home", str(home), "--no-passphrase"]) == 0
+    shutil.rmtree(made.identity("billing"))
+    with pytest.raises(AuthorityError, match="`ciphermq identity add billing --replace") as caught:
+        await made.add_identities(["billing"])
+    assert run(shlex.split(str(caught.value).split("`")[1])[1:]) == 0
+    await made.add_identities(["billing"])

@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import asyncio
 import re
+import shlex
+import shutil
 
 import pytest
 
-from ciphermq import Receipts
+from ciphermq import Identity, Receipts
 from ciphermq._common.clock import now_ms
 from ciphermq.cli.main import run
+from ciphermq.client.identity import enrol
 from ciphermq.client.outbox import stalls
 from ciphermq.client.outbox.relay import monitoring
 from ciphermq.client.outbox.relay.monitoring import RelayMonitor
@@ -77,6 +80,50 @@ async def test_status_names_a_receiver_that_never_started_as_a_cause(
         await until_async(lambda: stored.outbox.status().stalled_for)
         assert await asyncio.to_thread(run, ["outbox", "status", str(stored.where)]) == 0
     assert "subscriber may never have started" in capsys.readouterr().out
+
+
+async def test_a_stall_for_a_lost_key_names_the_command_that_ends_it(
+    deployment, bob, join, make_outbox, monkeypatch, caplog, capsys
+):
+    monkeypatch.setattr(stalls, "_CHECK_INTERVAL", 0.02)
+    monkeypatch.setattr(stalls, "OUTBOX_STALL", 0.1)
+    for former in (make_outbox(), make_outbox()):
+        former.add_many([b"lost"] * 3)
+    deployment.replace("alice")
+    stored = make_outbox()
+    stored.add(b"new")
+    monkeypatch.setattr("ciphermq.client.outbox.relay.relay.OUTBOX_HOLD", 0.05)
+    alice = await join("alice")
+    async with alice.relay(stored.outbox) as relay:
+        await until_async(lambda: stored.outbox.status().stalled_for)
+        assert await asyncio.to_thread(run, ["outbox", "status", str(stored.where)]) == 0
+        assert re.search("lacks the private key.*cancel-foreign", capsys.readouterr().out)
+        assert relay.confirmed == 0
+
+        command = re.search("`ciphermq (outbox cancel-foreign .*?)`", caplog.text)[1]
+        words = [word.replace("$DATABASE_URL", str(stored.where)) for word in shlex.split(command)]
+        assert await asyncio.to_thread(run, [*words, "--yes"]) == 0
+        assert "6 messages cancelled" in capsys.readouterr().out
+        await until_async(lambda: relay.confirmed)
+    assert [message.payload for message in await bob.fetch()] == [b"new"]
+
+
+@pytest.mark.parametrize("new_key", ["sealing", "certificate"])
+def test_an_outdated_copy_of_an_identity_discards_no_newer_rows(
+    deployment, make_outbox, tmp_path, capsys, new_key
+):
+    path = deployment.add("carol", at_ms=now_ms() - 60_000)
+    outdated = shutil.copytree(path, tmp_path / "outdated")
+    if new_key == "sealing":
+        Identity.load(path).rotate_key(now_ms())
+    else:
+        authority = deployment.authority
+        enrol.renew_with_new_key(path, authority=authority, now_ms=now_ms(), passphrase=None)
+    stored = make_outbox(Identity.load(path))
+    stored.add(b"x")
+    command = ["outbox", "cancel-foreign", str(stored.where), "--identity", str(outdated), "--yes"]
+    assert run(command) == 0
+    assert "0 messages cancelled" in capsys.readouterr().out
 
 
 def test_only_its_own_confirms_keep_a_route_from_stalling(caplog):

@@ -85,6 +85,23 @@ class Deployment:
         )
         return self.identity(name)
 
+    def replace(self, name: str) -> Path:
+        """Delete a client's identity and make it again, as after the loss of its keys."""
+        shutil.rmtree(self.identity(name))
+        url, server_name = self.made.broker()
+        enrol.create(
+            self.identity(name),
+            name=name,
+            url=url,
+            server_name=server_name,
+            authority=self.authority,
+            now_ms=now_ms(),
+            passphrase=None,
+            suite=self.suite,
+            replace=True,
+        )
+        return self.identity(name)
+
     def issue_short_list(self, at_ms: int) -> None:
         """Issue a CRL that is valid for 30 days from `at_ms`."""
         self.authority.choose(structs.replace(self.authority.policy, list_days=30))

@@ -85,6 +85,8 @@ class TrustFile:
         self._lock = path.with_name(f"{path.name}.lock")
         self._latest: dict[str, KnownClient] = {}
         """The file's clients and groups, as of the last time that this object held the lock."""
+        self._stamp: tuple[int, int, int] | None = None
+        """What `_file_stamp` returned at that time."""
 
     def known(self, client: str) -> KnownClient | None:
         """Return the entry of the client or group `client`, or None if it was never seen."""
@@ -100,13 +102,29 @@ class TrustFile:
 
         It is outdated if a higher version has been seen, or another certificate key is now trusted.
 
-        Unlike the other methods, this doesn't read the file, so it may miss what other processes
-        have seen.
+        Unlike the other methods, this doesn't read the file. So it misses what other processes have
+        seen until `reload` is called.
         """
         seen = self._latest.get(name)
         return seen is not None and (
             seen.version > version or not self.allows(seen, certificate_key_sha256)
         )
+
+    def has_changed(self) -> bool:
+        """Return whether another process has written the file since this object held the lock."""
+        return self._file_stamp() not in (None, self._stamp)
+
+    def reload(self) -> None:
+        """Read the file again for `is_superseded`. This may wait for the lock."""
+        self._change(lambda _content: None)
+
+    def _file_stamp(self) -> tuple[int, int, int] | None:
+        """Return the file's inode, time and size, or None if the file can't be found."""
+        try:
+            found = self.path.stat()
+        except OSError:
+            return None
+        return found.st_ino, found.st_mtime_ns, found.st_size
 
     def clients(self) -> dict[str, KnownClient]:
         """Return all clients ever seen, by name."""
@@ -237,6 +255,7 @@ class TrustFile:
                 self._latest = content.clients
                 if msgspec.json.encode(content) != before:
                     self._write(content)
+                self._stamp = self._file_stamp()
 
     def read(self) -> TrustContent:
         """Return all that is remembered. Raises `StoreError` if the file is damaged."""

@@ -12,6 +12,7 @@ from typing import Final, NamedTuple
 
 from ciphermq._common import limits
 from ciphermq._common.clock import now_ms
+from ciphermq._common.process.threads import in_thread
 from ciphermq._common.telemetry import get_logger
 from ciphermq.client.connection.fetch_cache import FetchCache
 from ciphermq.client.connection.retry import while_unavailable
@@ -72,6 +73,12 @@ class KeyCache:
             if cached is None or now > cached.expires_ms or cached.exposed:
                 return await self._fetch_all(clients, retry)
             keys.append(cached.key)
+        # `ciphermq keys trust` may have replaced a receiver's lost key while this client runs. So
+        # we check the cached keys against the trust file whenever another process has written it.
+        trust = self._context.identity.trust
+        if trust.has_changed():
+            await in_thread(trust.reload)
+            return await self._fetch_all(clients, retry)
         return keys
 
     def last_record(self, client: str) -> VerifiedRecord | VerifiedGroup | None:
