@@ -97,7 +97,7 @@ async def test_a_stall_for_a_lost_key_names_the_command_that_ends_it(
     async with alice.relay(stored.outbox) as relay:
         await until_async(lambda: stored.outbox.status().stalled_for)
         assert await asyncio.to_thread(run, ["outbox", "status", str(stored.where)]) == 0
-        assert re.search("lacks the private key.*cancel-foreign", capsys.readouterr().out)
+        assert "lack a private key" in capsys.readouterr().out
         assert relay.confirmed == 0
 
         command = re.search("`ciphermq (outbox cancel-foreign .*?)`", caplog.text)[1]

@@ -72,11 +72,6 @@ STALLED_UNTIL: Final = "ciphermq: stalled until"
 unless the relay renews the report.
 """
 
-KEY_MISSING_UNTIL: Final = "ciphermq: key missing until"
-"""The name of a stored time that equals `STALLED_UNTIL` if the stalled relay lacks the private key
-for a row.
-"""
-
 READER: Final = "ciphermq: reader "
 """The prefix of the names that record a receiver's certificate. The certificate's details don't fit
 into a number, so they are part of the name. See the module `reader_certificates`.

@@ -47,13 +47,11 @@ class StallWatch:
         """Note that the broker has confirmed a batch of this route."""
         self._since.pop(route, None)
 
-    def check(
-        self, waiting: Iterable[int | None], now: float, *, lacks_key: bool = False
-    ) -> Operation[None] | None:
+    def check(self, waiting: Iterable[int | None], now: float) -> Operation[None] | None:
         """Log the start and the end of a stall, and return the operation to commit, or None.
 
         `waiting` has the routes whose batches the broker has not confirmed. It also has None if
-        rows wait for a connection. `lacks_key` says that a route waits for a missing private key.
+        rows wait for a connection.
         """
         self.check_at = now + _CHECK_INTERVAL
         self._since = {route: self._since.get(route, now) for route in waiting}
@@ -74,20 +72,12 @@ class StallWatch:
         elif now < self._renew_at:
             return None
         self._renew_at = now + _RENEW_INTERVAL
-        return _store(seconds, now_ms(), lacks_key=lacks_key)
+        return _store(seconds, now_ms())
 
 
-def _store(seconds: float, at_ms: int, *, lacks_key: bool = False) -> Operation[None]:
+def _store(seconds: float, at_ms: int) -> Operation[None]:
     yield from marks.store(marks.STALLED_SINCE, at_ms - math.ceil(seconds * 1000))
     yield from marks.store(marks.STALLED_UNTIL, at_ms + _VALID_MS)
-    if lacks_key:
-        yield from marks.store(marks.KEY_MISSING_UNTIL, at_ms + _VALID_MS)
-
-
-def read_lacks_key(at_ms: int) -> Operation[bool]:
-    """Return whether a stalled relay reports that it lacks the private key for a row."""
-    until_ms = (yield from marks.read(marks.KEY_MISSING_UNTIL)) or 0
-    return until_ms > at_ms and until_ms == (yield from marks.read(marks.STALLED_UNTIL))
 
 
 def read_duration(sealed_ms: int | None, at_ms: int) -> Operation[float]:
