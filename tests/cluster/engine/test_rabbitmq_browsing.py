@@ -130,6 +130,31 @@ async def test_a_reader_that_stops_just_after_an_ack_keeps_the_order(first):
     assert (await receive(first, 10)).ids() == sent[20:]
 
 
+async def test_a_reader_that_is_stopping_holds_back_acks_until_it_has_stopped(first, monkeypatch):
+    """An earlier ack would make RabbitMQ send another batch to the consumer that is cancelled."""
+    await fill(first, 5)
+    _, sink = await consume(first, credit=2)
+    (reading,) = first._readers.of("q")
+    await until_async(lambda: len(sink.got) == 2 and reading.consumers == 1)
+    events, ack, cancel = [], reading.channel.basic_ack, reading.channel.basic_cancel
+
+    async def record_ack(*arguments, **options):
+        events.append("acked")
+        await ack(*arguments, **options)
+
+    async def cancel_after_a_clients_ack(tag):
+        await first.ack(sink, sink.got[0].tag, None)
+        await reading.channel.queue_declare("q", passive=True)  # leaves time to send the ack
+        await cancel(tag)
+        events.append("cancelled")
+
+    monkeypatch.setattr(reading.channel, "basic_ack", record_ack)
+    monkeypatch.setattr(reading.channel, "basic_cancel", cancel_after_a_clients_ack)
+    await reading.stop()
+    await until_async(lambda: "acked" in events)
+    assert events == ["cancelled", "acked"]
+
+
 async def test_a_reader_stops_even_if_a_batch_in_transit_never_arrives(first, monkeypatch):
     monkeypatch.setattr(reader, "_TRANSIT_TIMEOUT", 0.05)
     await fill(first, 5)
