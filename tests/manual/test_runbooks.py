@@ -319,7 +319,7 @@ def test_the_runbook_restores_the_ca_and_keeps_its_revocations(production: Produ
 def test_services_go_on_after_the_runbook_for_a_lost_key(
     machines: Machines, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """Alice runs throughout. Bob's Outbox has rows from before and after his key was replaced."""
+    """Alice runs throughout. Bob's Outbox has more old rows than a page holds."""
     home = deployment.make(
         Path("ciphermq"), now_ms=clock.now_ms(), passphrase=None, port=free_port()
     )
@@ -356,10 +356,10 @@ def test_services_go_on_after_the_runbook_for_a_lost_key(
         orders = [send(alice, "bob", f"before {number}") for number in range(3)]
         operator.do(move.partition("#")[0])
         operator.do(replace)
+        operator.do(cancel)
         bob = service("bob")
         invoices = [send(bob, "alice", "invoice", key) for key in (None, "account")]
         with running(bob):
-            operator.do(f"{cancel} --yes")
             for command in confirm:
                 operator.do(command.partition("#")[0])
             orders.append(send(alice, "bob", "trusted"))

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import re
-import shlex
 import shutil
 
 import pytest
@@ -91,37 +90,35 @@ async def test_a_stall_for_a_lost_key_names_the_command_that_ends_it(
         former.add_many([b"lost"] * 3)
     deployment.replace("alice")
     stored = make_outbox()
-    stored.add(b"new")
     monkeypatch.setattr("ciphermq.client.outbox.relay.relay.OUTBOX_HOLD", 0.05)
     alice = await join("alice")
     async with alice.relay(stored.outbox) as relay:
         await until_async(lambda: stored.outbox.status().stalled_for)
         assert await asyncio.to_thread(run, ["outbox", "status", str(stored.where)]) == 0
         assert "lack a private key" in capsys.readouterr().out
+        assert re.search("`ciphermq outbox cancel .*--all --to", caplog.text)
         assert relay.confirmed == 0
 
-        command = re.search("`ciphermq (outbox cancel-foreign .*?)`", caplog.text)[1]
-        words = [word.replace("$DATABASE_URL", str(stored.where)) for word in shlex.split(command)]
-        assert await asyncio.to_thread(run, [*words, "--yes"]) == 0
+        command = ["outbox", "cancel", str(stored.where), "--all", "--to", "bob"]
+        assert await asyncio.to_thread(run, command) == 0
         assert "6 messages cancelled" in capsys.readouterr().out
+        stored.add(b"new")
         await until_async(lambda: relay.confirmed)
     assert [message.payload for message in await bob.fetch()] == [b"new"]
 
 
-@pytest.mark.parametrize("new_key", ["sealing", "certificate"])
-def test_an_outdated_copy_of_an_identity_discards_no_newer_rows(
-    deployment, make_outbox, tmp_path, capsys, new_key
+def test_cancel_foreign_keeps_the_rows_of_another_copy_of_the_identity(
+    deployment, make_outbox, tmp_path, capsys
 ):
+    """This copy lacks the rows' key and has a newer certificate, but the key is not lost."""
     path = deployment.add("carol", at_ms=now_ms() - 60_000)
-    outdated = shutil.copytree(path, tmp_path / "outdated")
-    if new_key == "sealing":
-        Identity.load(path).rotate_key(now_ms())
-    else:
-        authority = deployment.authority
-        enrol.renew_with_new_key(path, authority=authority, now_ms=now_ms(), passphrase=None)
-    stored = make_outbox(Identity.load(path))
+    other = shutil.copytree(path, tmp_path / "other")
+    Identity.load(other).rotate_key(now_ms())
+    authority = deployment.authority
+    enrol.renew_with_new_key(path, authority=authority, now_ms=now_ms(), passphrase=None)
+    stored = make_outbox(Identity.load(other))
     stored.add(b"x")
-    command = ["outbox", "cancel-foreign", str(stored.where), "--identity", str(outdated), "--yes"]
+    command = ["outbox", "cancel-foreign", str(stored.where), "--identity", str(path), "--yes"]
     assert run(command) == 0
     assert "0 messages cancelled" in capsys.readouterr().out
 
