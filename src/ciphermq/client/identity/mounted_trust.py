@@ -59,6 +59,7 @@ class MountedTrust(TrustFile):
         record safer. Trusting (pinning) a new certificate key is refused: the pin would be lost at
         each restart, and the broker could then present another key for that client.
         """
+        stamp = self.stamp()
         content = self.read()
         before = self._pins(content)
         result = change(content)
@@ -74,7 +75,12 @@ class MountedTrust(TrustFile):
             self._unsaved = TrustContent()
         self._add_versions(self._unsaved, content)
         self._latest = content.clients
+        self._latest_stamp = stamp
         return result
+
+    def stamp(self) -> object:
+        """Return a value that changes whenever either file does."""
+        return super().stamp(), self._mounted.stamp()
 
     def read(self) -> TrustContent:
         """See `TrustFile.read`."""

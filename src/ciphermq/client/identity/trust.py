@@ -85,8 +85,8 @@ class TrustFile:
         self._lock = path.with_name(f"{path.name}.lock")
         self._latest: dict[str, KnownClient] = {}
         """The file's clients and groups, as of the last time that this object held the lock."""
-        self._stamp: tuple[int, int, int] | None = None
-        """What `_file_stamp` returned at that time."""
+        self._latest_stamp: object = None
+        """What `stamp` returned at that time."""
 
     def known(self, client: str) -> KnownClient | None:
         """Return the entry of the client or group `client`, or None if it was never seen."""
@@ -112,14 +112,14 @@ class TrustFile:
 
     def has_changed(self) -> bool:
         """Return whether another process has written the file since this object held the lock."""
-        return self._file_stamp() not in (None, self._stamp)
+        return self.stamp() not in (None, self._latest_stamp)
 
     def reload(self) -> None:
         """Read the file again for `is_superseded`. This may wait for the lock."""
         self._change(lambda _content: None)
 
-    def _file_stamp(self) -> tuple[int, int, int] | None:
-        """Return the file's inode, time and size, or None if the file can't be found."""
+    def stamp(self) -> object:
+        """Return a value that changes whenever the file does, or None if there is no file."""
         try:
             found = self.path.stat()
         except OSError:
@@ -255,7 +255,7 @@ class TrustFile:
                 self._latest = content.clients
                 if msgspec.json.encode(content) != before:
                     self._write(content)
-                self._stamp = self._file_stamp()
+                self._latest_stamp = self.stamp()
 
     def read(self) -> TrustContent:
         """Return all that is remembered. Raises `StoreError` if the file is damaged."""
