@@ -125,7 +125,7 @@ def handle(service, broker, *payloads):
 
 
 def new_call():
-    return SimpleNamespace(handler_timeout=60.0, has_succeeded=False, timed_out=False)
+    return SimpleNamespace(handler_timeout=60.0, has_succeeded=False)
 
 
 def end_call(ending, message):

@@ -55,7 +55,7 @@ class _CallLocks:
             remedy="open each session in a `with` block, and commit before the handler returns",
         )
         if not has_failed:
-            self._wait_for_commit(call)
+            self._wait_for_commit(call.handler_timeout)
         for connection in (uncommitted := list(filter(_is_writing, self.writers))):
             connection.connection.driver_connection.rollback()
             # The application may still have the session. If it went on, it would commit only the
@@ -81,14 +81,15 @@ class _CallLocks:
     def _has_write_lock(self) -> bool:
         return any(map(_is_writing, self.writers))
 
-    def _wait_for_commit(self, call: HandlerCall) -> None:
+    def _wait_for_commit(self, timeout: float) -> None:
         """Give another thread time to commit, because the message is about to count as done."""
         # Nobody can commit a session that the handler has just dropped. Only a reference cycle
         # keeps that session alive, and SQLAlchemy rolls it back when it is freed.
         gc.collect()
-        # `InlineBroker` never times a call out, so the wait has a deadline of its own too.
-        end = clock.source.monotonic() + call.handler_timeout
-        while self._has_write_lock() and not call.timed_out and clock.source.monotonic() < end:
+        # The wait has a deadline of its own, because a job that returns after its timeout still
+        # counts as done.
+        end = clock.source.monotonic() + timeout
+        while self._has_write_lock() and clock.source.monotonic() < end:
             clock.source.sleep(_POLL_INTERVAL)
 
 
