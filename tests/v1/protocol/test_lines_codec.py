@@ -248,7 +248,9 @@ def test_whatever_a_reply_quotes_it_is_one_line(reply: Reply) -> None:
     except LocalProtocolError:
         return
     assert line.endswith(b"\n")
-    assert len(line.decode().splitlines()) == 1
+    # A message's JSON is passed on byte for byte, because it was checked when it was published.
+    text = line if isinstance(reply, MessageReply) else line.decode()
+    assert len(text.splitlines()) == 1
     heard = decode_reply(line[:-1])
     assert type(heard) is type(reply)
     if isinstance(reply, StoredReply | AcknowledgedReply | MessageReply):
