@@ -195,7 +195,16 @@ class Generator:
         if not has_tag and self.random.random() < 0.5:
             members = [Type(f"list[{it}]", lambda one=one: f"[{one()}]") for it, one in members]
         annotation = " | ".join(each.annotation for each in members)
-        return Type(annotation, lambda: self.random.choice(members).value())
+
+        def value() -> str:
+            made = self.random.choice(members).value()
+            # If a plain dataclass has a value that doesn't fit its annotation, pydantic matches it
+            # to no member of a union. It then writes no alias, so the field would be lost.
+            if in_pydantic and "unit_price=" in made and "either(" in made:
+                self.hazards.add("alias that pydantic leaves out")
+            return made
+
+        return Type(annotation, value)
 
     def record(
         self,

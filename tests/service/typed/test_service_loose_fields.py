@@ -207,3 +207,23 @@ def test_a_handler_with_a_wider_class_gets_every_value(file, broker, shop):
         shop.send(db, narrow(*values), to="billing")
     broker.wait_until_idle()
     assert got == [wide(*values)]
+
+
+def test_a_loose_value_is_sent_beside_an_object_in_a_field_of_type_any(caplog):
+    cls = make_dataclass("Holder", [("person", Person), ("extra", dict[str, Any])])
+    data, _ = encode(cls(MEMBER, {"a": PERSON}))
+    assert read(cls, data) == cls(PERSON, {"a": {"name": "s3cret", "title": ""}})
+    assert warned_fields(caplog) == ["Holder.person"]
+
+
+def test_a_loose_value_of_a_plain_dataclass_is_sent_inside_a_model(caplog):
+    """pydantic doesn't convert the fields of a dataclass's instance that it is given."""
+    inner = make_dataclass("Inner", [("id", int), ("at", datetime)])
+    model = pydantic.create_model("Model", inner=(inner, ...))
+    data, _ = encode(model(inner=inner("7", date(2030, 1, 31))))
+    assert read(model, data).inner == inner(7, datetime(2030, 1, 31))  # noqa: DTZ001
+    assert warned_fields(caplog) == ["Inner.id", "Inner.at"]
+
+    hooked = pydantic.create_model("Hooked", inner=(inner, ...), price=(Price, ...))
+    with pytest.raises(UsageError, match="cents"):
+        encode(hooked(inner=inner("7", date(2030, 1, 31)), price=Price(5)))

@@ -292,6 +292,8 @@ def _is_equal(sent: Any, got: Any) -> bool:
 
 def may_hold(member: TypeShape, value: object) -> bool:
     """Return whether `value` could be an instance of `member`, which is one type of a union."""
+    if member.kind is Kind.ANY:
+        return True
     if member.cls is None:
         return False
     if member.kind is Kind.VALUE:

@@ -126,22 +126,33 @@ class LooseComparison(Comparison):
         return super()._of_items(sent, got, shape)
 
     def _of_converted(self, sent: Any, got: Any, shape: TypeShape) -> Misfit | None:
+        # Inside a pydantic object, the base class reports the conversion as a doubt.
+        earlier, self._doubt = self._doubt, None
         found = super()._of_converted(sent, got, shape)
-        if found is None or self._in_pydantic or not self._path or not may_hold(shape, got):
-            return found
+        if (conversion := found or self._doubt) is not None and self._is_loose(sent, got, shape):
+            self._check_alone(sent)
+            self._note(conversion.problem)
+            found = self._doubt = None
+        self._doubt = earlier or self._doubt
+        return found
+
+    def _is_loose(self, sent: Any, got: Any, shape: TypeShape) -> bool:
+        """Return whether reading `sent` as its annotated type is all that has made it `got`."""
+        # A pydantic class converts its own fields when it is built, but not those of a plain
+        # dataclass inside it.
+        if not self._path or (self._in_pydantic and self._path[-1][0].is_pydantic_class):
+            return False
+        if not may_hold(shape, got):
+            return False
         if isinstance(sent, BINARY) or (isinstance(sent, Enum) and isinstance(got, Enum)):
             # This is a real loss of information, and not just a loose annotation. The JSON doesn't
             # show that a value was bytes, or to which enum a value belonged.
-            return found
+            return False
         try:
             without_hooks = part_reader(self._path[-1][0], shape, is_lax=True)(write_part(sent))
         except (Misfit, TypeError):
-            return found
-        if difference(without_hooks, got, shape, write_part) is not None:
-            return found
-        self._check_alone(sent)
-        self._note(found.problem)
-        return None
+            return False
+        return difference(without_hooks, got, shape, write_part) is None
 
     def _note(self, problem: str) -> None:
         record, name, _ = self._path[-1]
