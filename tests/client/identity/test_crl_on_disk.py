@@ -1,0 +1,35 @@
+"""A CRL from the broker doesn't hide a newer CRL that has just been put on disk."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+
+import pytest
+
+from ciphermq import Identity
+from ciphermq._common.clock import now_ms
+from ciphermq.client.identity import enrol
+from ciphermq.errors import RevocationListStale
+from support.machine.mounts import project, secret_of
+from support.queues.deployment import make_deployment
+
+
+@pytest.mark.parametrize("is_mounted", [False, True], ids=["directory", "mount"])
+def test_a_newer_crl_on_disk_is_used_after_the_brokers_crl_has_come_first(
+    is_mounted, tmp_path, monkeypatch
+):
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
+    deployment = make_deployment(tmp_path / "deployment")
+    path, mount = deployment.add("carol"), tmp_path / "mount"
+    project(mount, secret_of(path))
+    running = Identity.load(mount if is_mounted else path)
+    assert running.verifier.crl_number == 1
+    brokers = deployment.authority.issue_crl(now_ms=now_ms())
+    newest = deployment.authority.issue_crl(now_ms=now_ms(), revoke=[77])
+    enrol.install_crl(path, newest)
+    project(mount, secret_of(path))
+    with suppress(RevocationListStale):
+        running.install_crl(brokers.der)
+    running.refresh()
+    (in_use,) = running.verifier.revocation_lists
+    assert (in_use.number, in_use.serials) == (newest.number, {77})
