@@ -5,10 +5,13 @@ from __future__ import annotations
 from contextlib import suppress
 
 import pytest
+from cryptography import x509
+from cryptography.hazmat.primitives.serialization import Encoding
 
 from ciphermq import Identity
 from ciphermq._common.clock import now_ms
 from ciphermq.client.identity import enrol
+from ciphermq.client.identity.files import CRL
 from ciphermq.errors import RevocationListStale
 from support.machine.mounts import project, secret_of
 from support.queues.deployment import make_deployment
@@ -33,3 +36,18 @@ def test_a_newer_crl_on_disk_is_used_after_the_brokers_crl_has_come_first(
     running.refresh()
     (in_use,) = running.verifier.revocation_lists
     assert (in_use.number, in_use.serials) == (newest.number, {77})
+
+
+def test_a_crl_that_was_copied_by_hand_just_before_cant_be_rolled_back(tmp_path):
+    deployment = make_deployment(tmp_path)
+    path = deployment.add("carol")
+    running, oldest = Identity.load(path), (path / CRL).read_bytes()
+    assert running.verifier.crl_number == 1
+    brokers = deployment.authority.issue_crl(now_ms=now_ms())
+    newest = deployment.authority.issue_crl(now_ms=now_ms(), revoke=[77])
+    (path / CRL).write_bytes(x509.load_der_x509_crl(newest.der).public_bytes(Encoding.PEM))
+    running.install_crl(brokers.der)
+    assert running.refresh()
+    (path / CRL).write_bytes(oldest)
+    with pytest.raises(RevocationListStale):
+        Identity.load(path).check(now_ms())

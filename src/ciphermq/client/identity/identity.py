@@ -600,6 +600,7 @@ class Identity:
         """
         verifier = self.verifier
         crl = RevocationList(der, verifier.authorities)
+        loaded = self.ca_ders, {each.der for each in verifier.revocation_lists}
         # Use the CRL before storing it. A revocation must take effect even if another process has
         # stored the CRL already, or the disk is full.
         newer = verifier.merge([crl], clock.now_ms())
@@ -612,27 +613,15 @@ class Identity:
             if der not in merged.ders or der in aside:
                 return False
         if newer:
-            self._mark_disk_as_outdated(verifier)
+            # If storing fails, `refresh` must ignore the files that we had loaded. Other files may
+            # just have reached the disk, with a still newer CRL, so `refresh` must load those.
+            self._outdated = self._outdated or loaded
         with self.directory.locked():
             # `refresh` may have replaced the verifier meanwhile, so we merge the CRL again.
             self.verifier.merge((), clock.now_ms(), used=[merged])
             stored = store_crl(self.state, merged, self.trust)
         self._outdated = None
         return newer or stored
-
-    def _mark_disk_as_outdated(self, verifier: ChainVerifier) -> None:
-        """Keep `refresh` from loading the CRLs that are on disk now, in case a newer one can't be
-        stored.
-        """
-        _, ders = self._outdated = self._trust_on_disk()
-        # Another process, or a swap of the mount, may just have put a still newer CRL on disk. Its
-        # revocations would be missed until the file changes again. So we use that CRL now.
-        for der in ders:
-            with suppress(RevocationListStale):
-                stored = RevocationList(der, verifier.authorities)
-                in_use = [it for it in verifier.revocation_lists if it.issuer == stored.issuer]
-                if all(stored.number > each.number for each in in_use):
-                    verifier.merge([stored], clock.now_ms())
 
     @property
     def _key_sha256(self) -> bytes:
