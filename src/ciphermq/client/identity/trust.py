@@ -86,7 +86,7 @@ class TrustFile:
         self._latest: dict[str, KnownClient] = {}
         """The file's clients and groups, as of the last time that this object held the lock."""
         self._latest_stamp: object = None
-        """What `stamp` returned at that time."""
+        """The file's `stamp` when `_latest` was read. `has_changed` compares with this value."""
 
     def known(self, client: str) -> KnownClient | None:
         """Return the entry of the client or group `client`, or None if it was never seen."""

@@ -138,8 +138,9 @@ class LooseComparison(Comparison):
 
     def _is_loose(self, sent: Any, got: Any, shape: TypeShape) -> bool:
         """Return whether reading `sent` as its annotated type is all that has made it `got`."""
-        # A pydantic class converts its own fields when it is built, but not those of a plain
-        # dataclass inside it.
+        # pydantic converts a model's fields when the model is built, so a later difference in such
+        # a field is a real change. But pydantic leaves the fields of a nested plain dataclass as
+        # they are, so the dataclass's fields can be loose.
         if not self._path or (self._in_pydantic and self._path[-1][0].is_pydantic_class):
             return False
         if not may_hold(shape, got):
