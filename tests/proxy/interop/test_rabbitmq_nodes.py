@@ -8,7 +8,8 @@ from concurrent.futures import ThreadPoolExecutor
 import aiormq
 import pytest
 
-from support.rabbit.rabbitmq import Node, RabbitMQ
+from support.rabbit.rabbitmq import Node, RabbitMQ, wait_until
+from support.suite import server_logs
 
 pytestmark = pytest.mark.extended
 
@@ -26,6 +27,27 @@ async def test_a_message_survives_the_kill_of_its_node(rabbitmq_alone: RabbitMQ)
         again = await asyncio.to_thread(rabbitmq_alone.start, "blue")
         assert again == node
         assert vhost.counts() == {"kept": 1}
+
+
+def test_the_next_test_gets_none_of_a_killed_nodes_data(rabbitmq: RabbitMQ) -> None:
+    with rabbitmq.alone() as nodes:
+        node = nodes.start("blue")
+        node.api("PUT", "vhosts/left-behind", {})
+        nodes.kill("blue")
+    with rabbitmq.alone() as nodes:
+        assert nodes.start("blue") == node
+        assert node.api("GET", "vhosts/left-behind") is None
+
+
+def test_the_report_of_a_failure_has_the_nodes_errors(blue: Node) -> None:
+    def reported(outcome: str) -> str:
+        report = pytest.TestReport("a test", ("", 0, ""), {}, outcome, None, "call")
+        server_logs.add_to(report)
+        return "".join(text for _, text in report.sections)
+
+    blue.evaluate('rabbit_log:error("an error for the report")')
+    wait_until(lambda: "an error for the report" in reported("failed"))
+    assert not reported("passed")
 
 
 def test_an_alarm_is_raised_and_ends(rabbitmq_alone: RabbitMQ) -> None:

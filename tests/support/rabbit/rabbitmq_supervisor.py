@@ -8,7 +8,7 @@ core), not once a worker::
 It listens on ``DIRECTORY/supervisor``, and reads one line of JSON from each connection. ``{"do":
 "start", "name": "blue"}`` is answered with the node's addresses, ``{"do": "kill", "name": "blue"}``
 with a plain confirmation, and any failure with ``{"error": …}``. A node that was killed restarts
-with the same ports and data.
+with the same ports and data. ``"do": "wipe"`` kills the node and deletes its data.
 
 Nothing outlives the process PID: a pidfd reports its end, even after SIGKILL. Nothing outlives the
 supervisor either: nodes and their port mappers ask the kernel for a SIGKILL when their parent dies.
@@ -266,6 +266,11 @@ class Node:
                 with contextlib.suppress(ProcessLookupError):
                     os.kill(pid, signal.SIGKILL)
 
+    def wipe(self) -> None:
+        """Kill the server and delete its data. The node keeps its ports and its password."""
+        self.kill()
+        shutil.rmtree(self.directory / "data")
+
     def stop(self) -> None:
         """End it and its port mapper for good."""
         self.kill()
@@ -289,8 +294,9 @@ class Supervisor:
         if name not in self._nodes:
             self._nodes[name] = Node(name, self._directory / name, self._certificates)
         node = self._nodes[name]
+        actions = {"start": lambda: node.start(self._watch), "kill": node.kill, "wipe": node.wipe}
         try:
-            {"start": lambda: node.start(self._watch), "kill": node.kill}[request["do"]]()
+            actions[request["do"]]()
         except RuntimeError as error:
             return {"error": str(error)}
         return node.address()
