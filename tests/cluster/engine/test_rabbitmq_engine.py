@@ -27,6 +27,7 @@ from ciphermq.errors import (
 from ciphermq.protocol.topology import Binding, ExchangeSpec, ExchangeType, QueueSpec
 from ciphermq.server.broker.queues import QueueEntry
 from ciphermq.server.engine.interface import Delivery
+from cluster.helpers.rabbitmq_kit import options
 from cluster.helpers.servers_kit import running
 from support.machine.lossy_proxy import LossyProxy
 from support.queues.engine_kit import (
@@ -662,6 +663,22 @@ async def test_the_engine_can_stop_at_any_moment(vhost: Vhost, topology: Postgre
             if step % 2:
                 await consume(found)
             await asyncio.sleep(step / 1000)
+
+
+async def test_a_cancelled_request_leaves_the_shared_connection_open(vhost: Vhost) -> None:
+    """Each request is cancelled one turn of the event loop later than the previous one."""
+    cluster = connections.ClusterConnection(options(vhost), "test")
+    connection = await cluster.open()
+    try:
+        for turns in range(30):
+            closing = asyncio.create_task(connections.close_channel(await cluster.channel()))
+            for _ in range(turns):
+                await asyncio.sleep(0)
+            await end_tasks(closing)
+            await connections.close_channel(await cluster.channel())
+            assert not connection.is_closed
+    finally:
+        await cluster.close()
 
 
 async def test_a_task_ends_though_it_takes_its_cancellation_for_an_error() -> None:

@@ -74,7 +74,10 @@ async def close_channel(channel: Channel) -> None:
         async with asyncio.timeout(_CLOSE_TIMEOUT):
             # aiormq raises the given error in all tasks that wait on the channel. Its default is
             # `CancelledError`, which would end those tasks, so pass an ordinary error.
-            await channel.close(ChannelInvalidStateError("the channel was closed"))
+            closing = channel.close(ChannelInvalidStateError("the channel was closed"))
+            # If the closing is cancelled, aiormq sends a second `Channel.Close`. RabbitMQ then ends
+            # the whole connection, which other clients' requests and deliveries share.
+            await asyncio.shield(closing)
 
 
 class ClusterConnection:
