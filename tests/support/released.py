@@ -12,6 +12,7 @@ from __future__ import annotations
 import os
 import shutil
 import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -63,6 +64,11 @@ def _unpack(commit: str, directory: Path) -> Path:
         logger = _unpack(RELEASE_B1, directory) / "ciphermq/telemetry"
         for module in ("logger.py", "record.py"):
             shutil.copy(logger / module, source / "ciphermq/telemetry")
+    if commit in (RELEASED, RELEASE_B1, RELEASE_B2) and Path(sys.prefix).name == "lowest":
+        # These releases need a newer prometheus-client than `make test-lowest` installs. So they
+        # get the version of the ordinary environment.
+        (package,) = TODAY.parent.glob(".venv/lib/*/site-packages/prometheus_client")
+        (source / package.name).symlink_to(package)
     return source
 
 

@@ -28,7 +28,8 @@ def terminal(monkeypatch: pytest.MonkeyPatch) -> Terminal:
     def become(width: int) -> None:
         monkeypatch.setattr(sys.stdout, "isatty", lambda: True)
         monkeypatch.setenv("COLUMNS", str(width))
-        monkeypatch.setenv("TTY_COMPATIBLE", "0")  # no escape sequences for the bold header
+        monkeypatch.setenv("LINES", "25")  # without a height, Rich ignores a dumb terminal's width
+        monkeypatch.setenv("TERM", "dumb")  # no escape sequences for the bold header
 
     return become
 

@@ -35,6 +35,7 @@ def dev(
         typer.Option(
             exists=True,
             file_okay=False,
+            metavar="PATH",
             help="Also watch this directory for changed code; repeat it for more.",
             show_default=False,
         ),
