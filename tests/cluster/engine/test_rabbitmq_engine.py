@@ -681,6 +681,21 @@ async def test_a_cancelled_request_leaves_the_shared_connection_open(vhost: Vhos
         await cluster.close()
 
 
+async def test_a_late_answer_to_a_channels_close_leaves_the_connection_open(vhost: Vhost) -> None:
+    cluster = connections.ClusterConnection(options(vhost), "test")
+    connection = await cluster.open()
+    try:
+        channel, transport = await cluster.channel(), connection._streams[1].transport
+        connection.connection_tune.heartbeat = 0.05  # aiormq's timeout for that answer
+        transport.pause_reading()
+        asyncio.get_running_loop().call_later(0.3, transport.resume_reading)
+        await connections.close_channel(channel)
+        await connections.close_channel(await cluster.channel())
+        assert not connection.is_closed
+    finally:
+        await cluster.close()
+
+
 async def test_a_task_ends_though_it_takes_its_cancellation_for_an_error() -> None:
     async def stubborn() -> None:
         for _ in range(2):

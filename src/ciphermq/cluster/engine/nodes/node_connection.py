@@ -14,15 +14,16 @@ from __future__ import annotations
 import asyncio
 import ssl
 import struct
-from collections.abc import Iterator
+from collections.abc import Awaitable, Iterator
 from contextlib import suppress
 from typing import Any, Final, cast
 
 import pamqp.commands
 import pamqp.frame
 from aiormq import Channel, Connection, TransportFactory
-from aiormq.abc import DeliveredMessage
+from aiormq.abc import AbstractChannel, DeliveredMessage, RpcReturnType, TimeoutType
 from aiormq.exceptions import AMQPConnectionError, ChannelInvalidStateError, InvalidFrameError
+from pamqp.base import Frame
 from pamqp.commands import Basic
 from pamqp.constants import FRAME_BODY, FRAME_END, FRAME_END_CHAR, FRAME_HEADER, FRAME_METHOD
 from pamqp.exceptions import PAMQPException
@@ -213,6 +214,22 @@ class NodeConnection(QuietConnection):
         transport, _ = await self.loop.create_connection(lambda: protocol, host, port, ssl=tls)
         self._streams = reader, asyncio.StreamWriter(transport, protocol, reader, self.loop)
         return self._streams
+
+    async def channel(self, *args: Any, **options: Any) -> AbstractChannel:
+        """Open a channel that waits for the answer to `Channel.Close` until the connection ends.
+
+        aiormq would wait for one heartbeat interval, and then send `Channel.Close` again. A node
+        that was only slow then ends the whole connection.
+        """
+        channel = cast("Channel", await super().channel(*args, **options))
+        call = channel.rpc
+
+        def rpc(frame: Frame, timeout: TimeoutType = None) -> Awaitable[RpcReturnType]:
+            is_close = isinstance(frame, pamqp.commands.Channel.Close)
+            return call(frame, None if is_close else timeout)
+
+        vars(channel)["rpc"] = rpc
+        return channel
 
     @property
     def is_connection_was_stuck(self) -> bool:
