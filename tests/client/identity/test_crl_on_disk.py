@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 from contextlib import suppress
 
 import pytest
@@ -51,3 +52,21 @@ def test_a_crl_that_was_copied_by_hand_just_before_cant_be_rolled_back(tmp_path)
     (path / CRL).write_bytes(oldest)
     with pytest.raises(RevocationListStale):
         Identity.load(path).check(now_ms())
+
+
+def test_refresh_reports_no_change_each_time_that_a_crl_cant_be_stored(tmp_path, monkeypatch):
+    def full_disk(*_):
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    deployment = make_deployment(tmp_path)
+    path = deployment.add("carol")
+    running = Identity.load(path)
+    monkeypatch.setattr("ciphermq.client.identity.identity.store_crl", full_disk)
+    for _ in range(2):
+        unstored = deployment.authority.issue_crl(now_ms=now_ms())
+        with pytest.raises(OSError, match="No space"):
+            running.install_crl(unstored.der)
+        assert not running.refresh()
+        assert running.verifier.crl_number == unstored.number
+        enrol.install_crl(path, deployment.authority.issue_crl(now_ms=now_ms()))
+        assert running.refresh()

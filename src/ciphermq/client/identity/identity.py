@@ -316,6 +316,8 @@ class Identity:
                 verifier.merge((), clock.now_ms(), used=self.verifier.revocation_lists)
                 self.verifier = verifier
                 self.ca_ders = authorities
+                if on_disk == (authorities, {crl.der for crl in verifier.revocation_lists}):
+                    self._outdated = None  # the disk has caught up with the CRLs in use
             renewed = True
         return self._merge_set_aside(self.verifier, on_disk) or renewed
 
