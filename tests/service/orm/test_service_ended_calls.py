@@ -263,7 +263,8 @@ def test_a_session_that_a_handler_passes_on_can_commit_and_a_dropped_one_causes_
     assert run(file, "SELECT number FROM copies") == [1]
 
 
-def test_a_session_may_be_committed_until_the_handlers_timeout(file, monkeypatch):
+@pytest.mark.parametrize("returns_late", [False, True])
+def test_a_session_may_be_committed_until_the_handlers_timeout(file, monkeypatch, returns_late):
     """Release 2.0.0b7 waited for such a commit, so a slow thread must not lose its writes."""
     with closing(Sessions(file)) as stack, stack.connect() as db:
         Service("billing", database=stack.database)
@@ -278,6 +279,7 @@ def test_a_session_may_be_committed_until_the_handlers_timeout(file, monkeypatch
         monkeypatch.setattr(call_locks, "clock", SimpleNamespace(source=source))
         with call_locks.releasing_locks(call := new_call()):
             stack.execute(db, "INSERT INTO copies VALUES (1)")
+            call.timed_out = returns_late
             call.has_succeeded = True
     assert call.has_succeeded
     assert run(file, "SELECT number FROM copies") == [1]
