@@ -25,6 +25,8 @@ def add_to(report: pytest.TestReport) -> None:
     """Give a failure's report a section for each watched log that has new errors."""
     if report.failed:
         for log, offset in _offsets.items():
+            if not log.exists():  # the nodes' supervisor deletes the logs if it crashes
+                continue
             lines = log.read_bytes()[offset:].decode(errors="replace").splitlines()
             if errors := [line for line in lines if "[error]" in line]:
                 report.sections.append((f"Errors in {log.name}", "\n".join(errors[:_MOST_LINES])))
