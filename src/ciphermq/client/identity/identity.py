@@ -316,8 +316,11 @@ class Identity:
                 verifier.merge((), clock.now_ms(), used=self.verifier.revocation_lists)
                 self.verifier = verifier
                 self.ca_ders = authorities
-                if on_disk == (authorities, {crl.der for crl in verifier.revocation_lists}):
-                    self._outdated = None  # the disk has caught up with the CRLs in use
+                # The disk may have caught up with the CRLs in use. We don't clear `_outdated` then,
+                # because another thread may be about to install a CRL that it can't store.
+                in_use = authorities, {crl.der for crl in verifier.revocation_lists}
+                if self._outdated and on_disk == in_use:
+                    self._outdated = on_disk
             renewed = True
         return self._merge_set_aside(self.verifier, on_disk) or renewed
 
