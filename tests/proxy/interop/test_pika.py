@@ -48,8 +48,9 @@ def converse(endpoint: Endpoint) -> dict[str, Any]:
         seen["confirms"] = confirms(channel, endpoint.name)
         seen["consumed"] = consumed(channel, endpoint.name)
         seen["transactions"] = transactions(connection.channel(), endpoint.name)
-        seen["missing"] = missing(connection.channel())
         seen["cancelled"] = cancelled(connection.channel(), connection.channel(), endpoint.name)
+        # This comes last, because pika 1.5 raises the error again when it next waits for events.
+        seen["missing"] = missing(connection.channel())
     return seen
 
 
@@ -121,7 +122,9 @@ def test_a_conversation_is_the_same(endpoints: Endpoints) -> None:
 def refusal(endpoint: Endpoint) -> tuple[str, Any]:
     with pytest.raises(pika.exceptions.AMQPConnectionError) as error, connected(endpoint):
         pass
-    return type(error.value).__name__, error.value.args
+    # pika 1.5 adds the port to its message, and the proxy's port differs from the node's.
+    texts = tuple(str(each).replace(f"port={endpoint.port}", "") for each in error.value.args)
+    return type(error.value).__name__, texts
 
 
 def test_a_refusal_of_a_vhost_is_the_same(endpoints: Endpoints) -> None:
