@@ -256,11 +256,12 @@ def test_a_standby_keeps_to_the_pause_of_a_handlers_key(replicas, broker, shop):
 
     replicas.start(act, key=lambda order: order.id % 2, backoff=lambda _: HOUR)
     place_singly(shop, [1, 3, 2])
-    until(lambda: replicas.invoices() == [2])
+    # Orders 1 and 2 have different keys, so either call may come first.
+    until(lambda: replicas.invoices() == [2] and replicas.total("failed_attempts_total"))
     replicas.services.pop(0).stop()
     place_singly(shop, [4])
     until(lambda: replicas.invoices() == [2, 4])
-    assert replicas.calls == [(1, 0), (2, 0), (4, 1)]
+    assert sorted(replicas.calls) == [(1, 0), (2, 0), (4, 1)]
 
 
 # --- a key at the sender --------------------------------------------------------------------------
