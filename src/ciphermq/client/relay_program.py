@@ -68,7 +68,7 @@ def run_relay(
 
 
 async def _wait_for_broker(url: str | None, identity: Identity | None, limit: float) -> Client:
-    """Connect, and retry forever, even after a TLS handshake that times out."""
+    """Connect, and retry forever, even if a TLS handshake times out or the CRL has expired."""
     backoff = Backoff()
     outage = OutageLog(_log, None)
     while True:

@@ -25,6 +25,7 @@ _NOT_VALID_YET: Final = (
 )
 _EXPIRED: Final = "has expired, by this machine's clock"
 _FETCH_CRL: Final = "fetch a new one from the CA"
+_CRL_HAS_EXPIRED: Final = 12
 
 _CHECKS: Final[Mapping[int, str]] = {
     # The keys are the X509_V_ERR_* codes in OpenSSL's x509_vfy.h.
@@ -43,7 +44,7 @@ _CHECKS: Final[Mapping[int, str]] = {
     11: f"certificate can't be checked: the CRL {_NOT_VALID_YET}",
     44: "certificate can't be checked: the CRL is only for certificates that name its "
     "address, and this one doesn't",
-    12: f"certificate can't be checked: the CRL has expired; {_FETCH_CRL}",
+    _CRL_HAS_EXPIRED: f"certificate can't be checked: the CRL has expired; {_FETCH_CRL}",
 }
 """Explains why the peer's certificate failed this side's check, by OpenSSL's error code. Each text
 continues a sentence that begins "the peer's".
@@ -120,7 +121,9 @@ def _is_temporary(error: BaseException) -> bool:
     if not isinstance(error, ssl.SSLError):
         return isinstance(error, OSError)  # a timeout, or a failure of the network
     if isinstance(error, ssl.SSLCertVerificationError):
-        return False
+        # An expired CRL refuses nobody in particular. After a long power cut, a client can reach
+        # the broker before the CA does, and gets the next CRL from the broker soon afterwards.
+        return error.verify_code == _CRL_HAS_EXPIRED
     if alert := _alert(error):
         return alert not in _REFUSALS
     return _is_damaged(error)
