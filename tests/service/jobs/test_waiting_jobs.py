@@ -240,6 +240,7 @@ def test_the_sender_hears_of_the_jobs_behind_a_paused_key(jobs, monkeypatch):
     monkeypatch.setattr(progress, "_RENEWAL", 0.1)
     jobs.start(key=lambda order: 1)
     sent = jobs.send(1, 2, 3)
+    jobs.wait_for_pause()
     until(lambda: jobs.postponed() == set(sent))
     assert jobs.calls == [1]
 
@@ -250,7 +251,7 @@ def test_requeue_postpones_the_resend_and_the_report_of_gaps(jobs):
     jobs.start()
     (job,) = jobs.send(1)
     until(lambda: job in jobs.postponed())
-    assert jobs.service._runner._workers[0]._schedulers[-1].gaps._stopped_until
+    until(lambda: jobs.service._runner._workers[0]._schedulers[-1].gaps._stopped_until)
 
 
 @in_sqlite
