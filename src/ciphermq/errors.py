@@ -493,7 +493,7 @@ class TlsFailed(TransportError):
     """Whether the peer disconnected during the handshake, for example because it was stopped."""
 
     temporary = False
-    """Whether a later connection may succeed without a change, as after a timeout."""
+    """Whether a later connection may succeed with the same settings, as after a timeout."""
 
 
 class ProtocolNotOffered(TransportError):

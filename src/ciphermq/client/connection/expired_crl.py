@@ -26,7 +26,9 @@ from ciphermq.errors import (
     InternalError,
     ReceiverFault,
     ResourceLimit,
+    RevocationListStale,
     StoreError,
+    TlsFailed,
     WaitTimeout,
 )
 from ciphermq.transport.options import LinkOptions
@@ -47,7 +49,8 @@ async def replace(
 
     Returns whether a new CRL was installed. A temporary error, such as an outage, is raised. If it
     were swallowed, the caller would report the expired CRL as the cause, and wrongly suggest that
-    an operator must act. Other errors are only logged.
+    an operator must act. Any other error becomes a `TlsFailed`, unless `Identity.check` finds a
+    better explanation, such as a wrong clock.
     """
     try:
         if not await in_thread(needs_another, identity, now_ms):
@@ -70,8 +73,12 @@ async def replace(
     except (CipherMQError, OSError) as error:
         if is_outage(error) or isinstance(error, InternalError | ResourceLimit):
             raise
-        _log.warning("the expired CRL could not be replaced", error=str(error))
-        return False
+        await in_thread(identity.check, now_ms)
+        failure = TlsFailed(f"the expired CRL could not be replaced: {error}")
+        # A broker that was restored from a backup has an older CRL than ours, until the CA brings
+        # the next one. But waiting doesn't help a client that the broker refuses.
+        failure.temporary = isinstance(error, RevocationListStale)
+        raise failure from error
     if installed:
         _log.info("installed the broker's CRL: the old one had expired", url=url)
     return installed

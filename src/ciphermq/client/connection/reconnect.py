@@ -66,7 +66,7 @@ def is_outage(error: BaseException) -> bool:
     """Return whether a connection attempt failed for a temporary reason, and was not refused.
 
     Unlike `is_unreachable`, this includes a peer that stays silent during the TLS handshake, which
-    `connect` treats as a wrong port.
+    `connect` treats as a wrong port. It also includes the wait for an expired CRL's successor.
     """
     return error.temporary if isinstance(error, TlsFailed) else is_unreachable(error)
 

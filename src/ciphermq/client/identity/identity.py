@@ -149,9 +149,9 @@ class Identity:
         self._secret = secret
         self._token = token
         self._outdated: tuple[tuple[bytes, ...], set[bytes]] | None = None
-        """The CA certificates and CRLs that were on disk when a newer CRL could not be stored, or
-        None if the disk is up to date. `refresh` uses this to tell those outdated files from new
-        ones.
+        """The CA certificates and CRLs that were on disk when a newer CRL could not be stored.
+        `refresh` uses them to tell those outdated files from new ones. While they are set, TLS gets
+        the CRLs in use instead of the files. Storing a CRL resets this to None.
         """
 
     @classmethod
