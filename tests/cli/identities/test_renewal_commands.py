@@ -110,6 +110,13 @@ def test_a_run_reports_and_writes_the_files_of_mounts(tmp_path: Path, capsys: Ca
     assert len(logged(made)) == 4
 
 
+def test_a_run_without_a_broker_says_that_it_must_be_repeated(tmp_path, capsys):
+    made = enrolled_deployment(tmp_path, ["alice"], days_ago=1)
+    down = f"cmq://localhost:{free_port()}"
+    assert run(["ca", "renew", "--url", down, "--home", str(made.home)]) == 1
+    assert "no broker has received the new CRL" in capsys.readouterr().err
+
+
 def test_a_restored_deployment_takes_revocations_over_from_its_mounts(
     tmp_path: Path, capsys: Capture
 ) -> None:
