@@ -5,11 +5,13 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
+import time
 from collections import Counter
 from pathlib import Path
 
 import pytest
 
+from support.machine.faketime import faketime_variables, needs_faketime
 from support.released import environment
 from support.sql.databases import Database
 from support.sql.postgres import shared_postgres
@@ -134,3 +136,13 @@ def test_a_server_that_a_modules_fixture_holds_is_checked_after_every_test(held_
             leftovers.run_due_checks()
     finally:
         held_database.execute(f"ALTER DATABASE {held_database.name} RESET lock_timeout")
+
+
+@pytest.mark.extended
+@needs_faketime
+@pytest.mark.parametrize("days", [21, -21])
+def test_a_process_with_a_faked_date_can_sleep(days, tmp_path):
+    variables = faketime_variables(tmp_path) | {"FAKETIME": f"{days:+}d"}
+    program = "import time; time.sleep(0.01); print(time.time())"
+    said = subprocess.check_output([sys.executable, "-c", program], env=variables, timeout=120)
+    assert round((float(said) - time.time()) / 86400) == days

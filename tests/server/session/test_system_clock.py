@@ -14,16 +14,16 @@ from ciphermq.protocol.cmq2.frames import Declare, Fetch, Hello, Reconnect, Stat
 from ciphermq.server.sessions.peer_location import is_on_another_machine
 from ciphermq.testing.processes import free_port
 from ciphermq.transport.dialler import dial
+from support.machine.faketime import faketime_variables, needs_faketime
 from support.queues.deployment import make_deployment
 from support.queues.server_rig import Client, Rig, batch, now_ms
 
-LIBRARY = str(next(Path("/usr/lib").glob("*/faketime/libfaketimeMT.so.1"), ""))
 HOUR = 3600
 MONTH = 30 * 24 * HOUR
 
 
 @pytest.mark.extended
-@pytest.mark.skipif(not LIBRARY, reason="needs libfaketime")
+@needs_faketime
 async def test_the_broker_follows_its_clock_and_asks_clients(tmp_path: Path) -> None:
     deployment, port = make_deployment(tmp_path), free_port()
     clock, log = tmp_path / "clock", tmp_path / "log"
@@ -56,8 +56,7 @@ async def test_the_broker_follows_its_clock_and_asks_clients(tmp_path: Path) -> 
 
     set_clock(HOUR)
     environment = {
-        "LD_PRELOAD": LIBRARY,
-        "DONT_FAKE_MONOTONIC": "1",
+        **faketime_variables(tmp_path),
         "FAKETIME_TIMESTAMP_FILE": str(clock),
         "FAKETIME_CACHE_DURATION": "1",
         "CIPHERMQ_SERVER__ADDRESS": f"127.0.0.1:{port}",

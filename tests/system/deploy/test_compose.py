@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 
 from ciphermq.server.settings import ServerSettings
+from support.machine.faketime import faketime_variables, needs_faketime
 from support.sql.postgres import Postgres, required_binaries
 from support.user.pages import commands
 from support.waiting import until
@@ -26,7 +27,6 @@ from system.deploy.compose_project import (
 pytestmark = pytest.mark.extended
 
 PAGE = "operations/containers"
-FAKETIME = next(Path("/usr/lib").glob("*/faketime/libfaketimeMT.so.1"), None)
 LONG_RUNNING = ("web", "worker", "broker", "ca")
 
 
@@ -108,13 +108,7 @@ def follow(project: Project, heading: str) -> None:
 
 
 def set_day(project: Project, day: int) -> None:
-    project.clock = {
-        "LD_PRELOAD": str(FAKETIME),
-        "FAKETIME": f"+{day}d",
-        "FAKETIME_DISABLE_SHM": "1",
-        "FAKETIME_FORCE_MONOTONIC_FIX": "0",
-        "DONT_FAKE_MONOTONIC": "1",
-    }
+    project.clock = faketime_variables(project.directory) | {"FAKETIME": f"+{day}d"}
 
 
 def order(project: Project, count: int) -> None:
@@ -135,7 +129,7 @@ def private_keys(directory: Path) -> set[bytes]:
     return {each for each in contents if b"PRIVATE KEY" in each}
 
 
-@pytest.mark.skipif(not FAKETIME, reason="needs libfaketime")
+@needs_faketime
 def test_orders_are_billed_once_after_a_deploy_a_renewal_and_a_restore(project: Project) -> None:
     follow(project, "Deploy")
     order(project, 20)

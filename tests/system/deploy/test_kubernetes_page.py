@@ -7,11 +7,11 @@ import shutil
 import subprocess
 from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta
-from pathlib import Path
 
 import pytest
 from cryptography import x509
 
+from support.machine.faketime import faketime_variables, needs_faketime
 from support.user import pages
 from support.waiting import until
 from system.deploy.chart import Node, empty_node, render
@@ -19,7 +19,6 @@ from system.deploy.chart import Node, empty_node, render
 pytestmark = pytest.mark.extended
 
 PAGE = "operations/kubernetes"
-FAKETIME = str(next(Path("/usr/lib").glob("*/faketime/libfaketimeMT.so.1"), ""))
 BROKER = ("StatefulSet", "queue")
 CLIENT = ("Deployment", "queue-client")
 ROTATING_CLIENT = ("StatefulSet", "queue-rotating-client")
@@ -70,14 +69,8 @@ class CaMachine:
         """Stop all pods, and put the clock of every later process ahead."""
         for name in reversed(list(self.node.running)):
             self.node.stop(name)
-        self.node.environment |= {
-            "LD_PRELOAD": FAKETIME,
-            "FAKETIME": f"+{day}d",
-            "DONT_FAKE_MONOTONIC": "1",
-            "NO_FAKE_STAT": "1",
-            "FAKETIME_DISABLE_SHM": "1",
-            "FAKETIME_FORCE_MONOTONIC_FIX": "0",
-        }
+        self.node.environment |= faketime_variables(self.node.top)
+        self.node.environment |= {"FAKETIME": f"+{day}d", "NO_FAKE_STAT": "1"}
 
     def _install(self, line: str) -> None:
         assert re.match(
@@ -100,7 +93,7 @@ def machine() -> Iterator[CaMachine]:
         yield machine
 
 
-@pytest.mark.skipif(not FAKETIME, reason="needs libfaketime")
+@needs_faketime
 def test_new_pods_of_a_deployment_work_after_the_first_certificates_have_expired(
     machine: CaMachine,
 ) -> None:

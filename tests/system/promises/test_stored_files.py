@@ -9,7 +9,6 @@ from __future__ import annotations
 import json
 import os
 import re
-import shutil
 import signal
 import subprocess
 import sys
@@ -22,6 +21,7 @@ import pytest
 
 from ciphermq.testing.processes import free_port
 from ciphermq.version import __version__
+from support.machine.faketime import faketime_variables, needs_faketime
 from support.released import RELEASED
 
 HERE = Path(__file__).parent
@@ -29,10 +29,7 @@ ARCHIVES = sorted(HERE.glob("stored-*.tar.xz"))
 FIRST = "".join(f"first {n:02}\n" for n in range(40))
 SECOND = "".join(f"second {n:02}\n" for n in range(40))
 
-pytestmark = [
-    pytest.mark.skipif(not shutil.which("faketime"), reason="needs faketime"),
-    pytest.mark.extended,
-]
+pytestmark = [needs_faketime, pytest.mark.extended]
 
 
 class Deployment:
@@ -49,20 +46,17 @@ class Deployment:
         self.environment = {
             **os.environ,
             "TZ": "UTC",
-            "FAKETIME_DONT_FAKE_MONOTONIC": "1",
             "CIPHERMQ_PASSPHRASE": "x",
             "CIPHERMQ_HOME": "home",
             "CIPHERMQ_SERVER__ADDRESS": f"127.0.0.1:{self.port}",
             "CIPHERMQ_HTTP__ADDRESS": "",
         }
+        self._faketime = [f"{name}={text}" for name, text in faketime_variables(folder).items()]
         self.broker: subprocess.Popen[bytes] | None = None
 
     @property
     def python(self) -> list[str]:
-        # faketime names its shared memory after its process id, and leaves that memory behind when
-        # it is killed. It would then refuse to start whenever the same id is used again.
-        start = 'rm -f /dev/shm/sem.faketime_sem_$$ /dev/shm/faketime_shm_$$; exec faketime "$@"'
-        return ["sh", "-c", start, "sh", "-f", f"@{_text(self.now)}", sys.executable]
+        return ["env", *self._faketime, f"FAKETIME=@{_text(self.now)}", sys.executable]
 
     def run(self, *words: str, broker: bool = True) -> str:
         """Run one of today's commands, and return what it prints."""
@@ -96,7 +90,7 @@ class Deployment:
 
     def stop(self) -> None:
         if self.broker is not None:
-            os.killpg(self.broker.pid, signal.SIGTERM)  # faketime passes no signal on
+            os.killpg(self.broker.pid, signal.SIGTERM)
             self.broker.communicate(timeout=60)  # until the broker itself has ended
             self.broker = None
 

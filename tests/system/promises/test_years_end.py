@@ -15,12 +15,12 @@ from ciphermq.cli.main import run
 from ciphermq.client.identity import files
 from ciphermq.testing.processes import CommandProcess, TemporaryDeployment, free_port
 from ciphermq.version import __version__
+from support.machine.faketime import LIBRARY, needs_faketime
 from support.released import RELEASES
 from support.security.self_renewal import enrolled_deployment
 
 pytestmark = pytest.mark.extended
 
-LIBRARY = str(next(Path("/usr/lib").glob("*/faketime/libfaketimeMT.so.1"), ""))
 HOUR = 3600
 DAY = 24 * HOUR
 TIMEOUT = 120
@@ -50,7 +50,7 @@ def is_busy(process: CommandProcess) -> bool:
 
 @pytest.mark.slow
 @pytest.mark.timeout(900)
-@pytest.mark.skipif(not LIBRARY, reason="needs libfaketime")
+@needs_faketime
 def test_a_years_end_passes_without_a_restart(tmp_path: Path) -> None:
     clock, lines = tmp_path / "clock", tmp_path / "lines"
     clock.write_text("+0\n")
