@@ -57,6 +57,7 @@ SHORT = (
     "tests/protocol/cmq2/test_cmq2_codec.py",
     "tests/protocol/cmq2/test_cmq2_machine.py",
     "tests/transport/test_tls_refusals.py",
+    "tests/transport/test_frame_connection.py::test_an_urgent_frame_is_dropped_while_the_socket_closes",
     "tests/server/catalog/test_sqlite_catalog.py",
     "tests/server/catalog/test_at_rest_key.py",
     "tests/cli/common/test_errors.py",

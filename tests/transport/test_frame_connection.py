@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import re
+import socket
 import ssl
 from collections.abc import Callable
 from typing import Any
@@ -428,3 +429,21 @@ async def test_a_write_after_a_bad_record_does_not_hide_the_reason(
     assert "damaged" in str(await end.end())
     assert [type(frame) for frame in end.frames] == [Hello]
     assert faults == []
+
+
+@pytest.mark.parametrize("is_reset", [False, True])
+async def test_an_urgent_frame_is_dropped_while_the_socket_closes(raw_peer, is_reset):
+    """The event loop reports a connection's end one iteration after it has seen that end."""
+    for _ in range(2):  # the second connection gets the first one's file descriptors
+        end, peer = await raw_peer(LinkOptions())
+        await end.until(lambda it: it.frames)
+        if is_reset:
+            peer.leave()
+        else:
+            with peer.writer.get_extra_info("socket").dup() as plain:
+                plain.shutdown(socket.SHUT_WR)
+        while not end.lost.done():
+            end.link.send(Reconnect(), urgent=True)
+            end.link.send(Reconnect(), urgent=True)
+            await asyncio.sleep(0)
+        assert isinstance(await end.end(), ConnectionLost)

@@ -99,6 +99,9 @@ class SocketTransport:
 
     # --- the end --------------------------------------------------------------------------------
 
+    def is_closing(self) -> bool:
+        return self._closing
+
     def close(self) -> None:
         self._closing = True
         self._watch()
