@@ -94,3 +94,12 @@ async def test_an_older_crl_is_refused(deployment: Deployment) -> None:
         with pytest.raises(TlsFailed, match="expired"):
             await connect(broker.url, identity=deployment.load("alice"))
     assert crl_number_of(alice.path) == 4
+
+
+async def test_a_revoked_client_is_told_not_to_wait(deployment, broker):
+    """This broker has no self-renewal, so it refuses with a TLS alert."""
+    expired = (deployment.identity("alice") / "crl.pem").read_bytes()
+    (deployment.identity("bob") / "crl.pem").write_bytes(expired)
+    with pytest.raises(TlsFailed, match="revoked") as raised:
+        await connect(broker.url, identity=deployment.load("bob"))
+    assert not raised.value.temporary

@@ -21,17 +21,18 @@ from ciphermq.client.connection.reconnect import is_outage
 from ciphermq.client.connection.short_connection import ShortConnection, short_connection
 from ciphermq.client.identity.identity import Identity
 from ciphermq.errors import (
+    AccessRefused,
     CipherMQError,
     IdentityError,
     InternalError,
     ReceiverFault,
     ResourceLimit,
-    RevocationListStale,
     StoreError,
     TlsFailed,
     WaitTimeout,
 )
 from ciphermq.transport.options import LinkOptions
+from ciphermq.transport.tls_errors import is_own_revocation
 
 _log = get_logger("client")
 
@@ -43,9 +44,17 @@ def needs_another(identity: Identity, now_ms: int) -> bool:
 
 
 async def replace(
-    identity: Identity, url: str, options: LinkOptions, *, limit: float, now_ms: int
+    identity: Identity,
+    url: str,
+    options: LinkOptions,
+    *,
+    after: TlsFailed,
+    limit: float,
+    now_ms: int,
 ) -> bool:
     """Replace the client's expired CRL with the broker's CRL, within `limit` seconds.
+
+    `after` is the error with which the ordinary connection has just failed.
 
     Returns whether a new CRL was installed. A temporary error, such as an outage, is raised. If it
     were swallowed, the caller would report the expired CRL as the cause, and wrongly suggest that
@@ -73,11 +82,13 @@ async def replace(
     except (CipherMQError, OSError) as error:
         if is_outage(error) or isinstance(error, InternalError | ResourceLimit):
             raise
-        await in_thread(identity.check, now_ms)
+        # Waiting doesn't help a client that the broker refuses. But it does help while the broker's
+        # own CRL is outdated too, or while only one of several servers is faulty.
+        is_refused = isinstance(error, AccessRefused) or is_own_revocation(error)
+        if not is_refused:
+            await in_thread(identity.check, now_ms)
         failure = TlsFailed(f"the expired CRL could not be replaced: {error}")
-        # A broker that was restored from a backup has an older CRL than ours, until the CA brings
-        # the next one. But waiting doesn't help a client that the broker refuses.
-        failure.temporary = isinstance(error, RevocationListStale)
+        failure.temporary = after.temporary and not is_refused
         raise failure from error
     if installed:
         _log.info("installed the broker's CRL: the old one had expired", url=url)
