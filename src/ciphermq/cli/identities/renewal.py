@@ -246,7 +246,7 @@ def renew(
     if recover:
         warn_of_lapsed(authority, authority.enrolment.clients)
     faults = [f"{where}: {why}" for where, why in done.failures.items()]
-    if faults and not (done.published or mounts):
+    if faults and not (done.published or written):
         faults.append("no broker has received the new CRL, so this command must run again")
     if refused := sum(each.needs_operator for each in done.outcomes.values()):
         faults.append(f"{counted(refused, 'request')} refused, see {authority.path}/renewal.log")
