@@ -155,6 +155,14 @@ def is_own_revocation(error: Exception) -> bool:
     return str(error).endswith(_ALERTS["CERTIFICATE_REVOKED"])
 
 
+def is_own_refusal(error: Exception) -> bool:
+    """Return whether `error`, a result of `explain`, says that the peer refuses this side.
+
+    The alert for an expired certificate doesn't count, because the peer's own CRL can cause it.
+    """
+    return any(_ALERTS[alert] in str(error) for alert in _REFUSALS - {"CERTIFICATE_EXPIRED"})
+
+
 def is_name_mismatch(error: BaseException | None) -> bool:
     """Return whether `error`, from the module `ssl`, says that a certificate has another name."""
     return isinstance(error, ssl.SSLCertVerificationError) and error.verify_code in _NAME_MISMATCH

@@ -3,17 +3,21 @@
 from __future__ import annotations
 
 import asyncio
+import ssl
 from pathlib import Path
 
 import pytest
 from cryptography import x509
 
 from ciphermq.client import connect
+from ciphermq.client.connection import expired_crl
 from ciphermq.client.identity import enrol, files
 from ciphermq.crypto.pki.authority import REVOCATION_LIST
 from ciphermq.crypto.pki.crl import RevocationList
-from ciphermq.errors import InternalError, ResourceLimit, TlsFailed, Unavailable
+from ciphermq.errors import HostUnknown, InternalError, ResourceLimit, TlsFailed, Unavailable
+from ciphermq.protocol.cmq2.rules import Role
 from ciphermq.transport.acceptor import ConnectionAcceptor
+from ciphermq.transport.tls_errors import explain
 from support.queues.broker import Broker, running_broker
 from support.queues.deployment import Deployment, now_ms
 from support.security.odd_certificates import DAY_MS
@@ -103,3 +107,23 @@ async def test_a_revoked_client_is_told_not_to_wait(deployment, broker):
     with pytest.raises(TlsFailed, match="revoked") as raised:
         await connect(broker.url, identity=deployment.load("bob"))
     assert not raised.value.temporary
+
+
+@pytest.mark.parametrize(
+    ("alert", "temporary"),
+    [("CERTIFICATE_EXPIRED", True), ("UNKNOWN_CA", False), ("ACCESS_DENIED", False), (None, True)],
+)
+async def test_only_a_refusal_ends_the_wait_for_a_crl(
+    alert, temporary, deployment, broker, monkeypatch
+):
+    """The request for a CRL meets an alert, or another server that has no DNS name yet."""
+
+    def fail(*_, **__):
+        error = ssl.SSLError()
+        error.reason = f"TLSV1_ALERT_{alert}"
+        raise explain(error, Role.SERVER, "here") if alert else HostUnknown("no address")
+
+    monkeypatch.setattr(expired_crl, "short_connection", fail)
+    with pytest.raises(TlsFailed, match="could not be replaced") as raised:
+        await connect(broker.url, identity=deployment.load("alice"))
+    assert raised.value.temporary is temporary

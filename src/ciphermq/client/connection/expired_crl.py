@@ -32,7 +32,7 @@ from ciphermq.errors import (
     WaitTimeout,
 )
 from ciphermq.transport.options import LinkOptions
-from ciphermq.transport.tls_errors import is_own_revocation
+from ciphermq.transport.tls_errors import is_own_refusal
 
 _log = get_logger("client")
 
@@ -84,7 +84,7 @@ async def replace(
             raise
         # Waiting doesn't help a client that the broker refuses. But it does help while the broker's
         # own CRL is outdated too, or while only one of several servers is faulty.
-        is_refused = isinstance(error, AccessRefused) or is_own_revocation(error)
+        is_refused = isinstance(error, AccessRefused) or is_own_refusal(error)
         if not is_refused:
             await in_thread(identity.check, now_ms)
         failure = TlsFailed(f"the expired CRL could not be replaced: {error}")
