@@ -7,7 +7,9 @@ from pathlib import Path
 
 import pytest
 
-LIBRARY = str(next(Path("/usr/lib").glob("*/faketime/libfaketimeMT.so.1"), ""))
+_FOLDERS = ("lib/*", "lib*", "local/lib*")  # Debian, other distributions, a build from source
+_PATTERNS = [f"{folder}/faketime/libfaketimeMT.so.1" for folder in _FOLDERS]
+LIBRARY = next((str(path) for each in _PATTERNS for path in Path("/usr").glob(each)), "")
 
 needs_faketime = pytest.mark.skipif(not LIBRARY, reason="needs libfaketime")
 
