@@ -297,11 +297,14 @@ async def test_a_second_successor_at_a_time_is_refused() -> None:
 
 
 @pytest.mark.extended
-async def test_signal_usr2_starts_the_successor() -> None:
+@pytest.mark.parametrize("control_file", ["present", "deleted"])
+async def test_signal_usr2_starts_the_successor(control_file: str) -> None:
     async with Broker() as broker:
         with Proxy("--handover-drain", "60", workers=2) as proxy:
             port = route(proxy, broker)
             client = await connect(port)
+            if control_file == "deleted":
+                proxy.socket.unlink()
             proxy.process.send_signal(signal.SIGUSR2)
             await until_async(lambda: proxy.output.count(" ready on ") == 2)
             assert await client.echoed()

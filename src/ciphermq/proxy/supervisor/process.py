@@ -73,6 +73,18 @@ def claim_control(path: Path) -> socket.socket:
     return sock
 
 
+def inherit_control(path: Path, inherited: socket.socket) -> socket.socket:
+    """Return the old process's control socket, or a new socket if the file at `path` is gone.
+
+    On Python 3.13 and later, release 2.0.0a1 deletes the file when it hands the socket over. A
+    cleaner of temporary files can delete it too. No command could then reach the inherited socket.
+    """
+    if path.exists():
+        return inherited
+    inherited.close()
+    return claim_control(path)
+
+
 async def serve(
     handler: Callable[[asyncio.StreamReader, asyncio.StreamWriter], Awaitable[None]],
     control: socket.socket | None,
