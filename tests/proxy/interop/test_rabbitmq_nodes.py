@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 
 import aiormq
 import pytest
@@ -48,6 +49,13 @@ def test_the_report_of_a_failure_has_the_nodes_errors(blue: Node) -> None:
     blue.evaluate('rabbit_log:error("an error for the report")')
     wait_until(lambda: "an error for the report" in reported("failed"))
     assert not reported("passed")
+
+
+def test_a_crash_report_leaves_out_the_mailbox(blue: Node) -> None:
+    log = Path(blue.directory, "log", f"{blue.name}@localhost.log")
+    blue.evaluate("proc_lib:spawn(fun() -> self() ! an_unread_message, exit(a_made_up_crash) end)")
+    wait_until(lambda: b"neighbours:" in log.read_bytes().partition(b"a_made_up_crash")[2])
+    assert b"an_unread_message" not in log.read_bytes()
 
 
 def test_an_alarm_is_raised_and_ends(rabbitmq_alone: RabbitMQ) -> None:
