@@ -172,8 +172,10 @@ def test_the_lines_are_this_machines_own() -> None:
 
 @pytest.mark.extended
 def test_pythons_library_is_there_when_nothing_else_is(monkeypatch: pytest.MonkeyPatch) -> None:
-    def library_only(path: Path, pattern: str):
-        return iter(()) if pattern in {"*", "*.list"} else Path.rglob(path, pattern)
+    glob = Path.glob
+
+    def library_only(path: Path, pattern: str, **options):
+        return iter(()) if pattern in {"*", "*.list"} else glob(path, pattern, **options)
 
     monkeypatch.setattr(demo_run.Path, "glob", library_only)
     lines, source = real_lines(100_000)
