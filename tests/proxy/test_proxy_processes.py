@@ -18,6 +18,7 @@ from ciphermq.errors import HandoverFailed, ProxyError
 from ciphermq.proxy.amqp import methods
 from ciphermq.proxy.ipc import MessagePipe
 from ciphermq.proxy.messages import Taken, TakeOver
+from ciphermq.proxy.supervisor.process import inherit_control
 from ciphermq.proxy.supervisor.takeover import Takeover, handover_path
 from support.rabbit.amqp import Broker, Closed, connect
 from support.rabbit.proxy import Proxies, Proxy
@@ -315,6 +316,17 @@ async def test_signal_usr2_starts_the_successor(control_file: str) -> None:
             assert await said(proxy.socket, "EXIT") == ""
             assert (await fresh.closed()).reply == 320
             await until_async(lambda: not proxy.socket.exists())
+
+
+def test_a_successor_keeps_the_inherited_socket_if_it_cannot_make_another(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    path = tmp_path / "control"
+    path.symlink_to("nowhere")
+    with socket.socket(socket.AF_UNIX) as inherited:
+        assert inherit_control(path, inherited) is inherited
+        assert inherited.fileno() >= 0
+    assert [record.levelname for record in caplog.records] == ["ERROR"]
 
 
 @pytest.mark.extended

@@ -14,7 +14,7 @@ there:
    commands reach every session.
 
 No socket is closed while a connection could be waiting in it, so no client and no command is
-refused.
+refused. The exception is a control socket whose file is gone: see `process.inherit_control`.
 """
 
 from __future__ import annotations
