@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import os
 import shutil
-import sys
-from pathlib import Path
 
 import pytest
 
 from support.suite.extended import require_extended_run
+from support.user.pages import ROOT
 
-TOOLS = Path(sys.prefix, "tools", "bin")
+TOOLS = ROOT / ".venv" / "tools" / "bin"
+"""Where `tests/services` installs the programs, for the environments of other Pythons too."""
 
 
 def tool(name: str) -> str:
