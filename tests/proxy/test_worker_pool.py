@@ -6,8 +6,10 @@ from typing import Any
 
 import pytest
 
+from ciphermq.errors import ProxyError
 from ciphermq.proxy.messages import AskReport, Begin
 from ciphermq.proxy.model import Configuration
+from ciphermq.proxy.supervisor import workers
 from ciphermq.proxy.supervisor.workers import WorkerPool
 
 pytestmark = pytest.mark.extended
@@ -47,3 +49,13 @@ async def test_all_workers_are_asked_before_any_answer_is_awaited() -> None:
         assert [report.next_id for report in await answers] == [1, 1]
     finally:
         await crew.stop()
+
+
+async def test_a_worker_that_starts_too_slowly_is_reported_with_the_timeout(monkeypatch) -> None:
+    monkeypatch.setattr(workers, "PROXY_WORKER_START", 0)
+    pool = WorkerPool(1, beginning, heard, lambda _: None)
+    try:
+        with pytest.raises(ProxyError, match=r"\b0 s\b"):
+            await pool.start()
+    finally:
+        await pool.stop()

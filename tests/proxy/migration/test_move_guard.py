@@ -4,13 +4,16 @@ from __future__ import annotations
 
 import asyncio
 import gc
+import socket
 from typing import Any
 
 import aiormq
 import pytest
 
-from ciphermq.proxy.migration import methods
+from ciphermq.errors import ConnectFailed
+from ciphermq.proxy.migration import limits, methods
 from ciphermq.proxy.migration.broker import MoveEnd, trust
+from ciphermq.proxy.migration.idle_receiver import IdleReceiver
 from ciphermq.proxy.migration.keep_alive import KeepAliveConsumers
 from ciphermq.proxy.migration.queue_drain import Drained, MovedQueue, QueueDrain
 from ciphermq.proxy.migration.record import Side
@@ -80,3 +83,13 @@ async def test_a_queue_whose_consumer_wants_to_be_the_only_one_is_named(blue: No
         assert await guard.watch(broker(vhost), vhost.name, ["alone", "missing"]) == ["alone"]
         await guard.close()
         await connection.close()
+
+
+async def test_a_node_that_never_answers_is_reported_with_the_timeout(monkeypatch) -> None:
+    monkeypatch.setattr(limits, "MOVE_CONNECT_TIMEOUT", 0.05)
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        addresses = ((*silent.getsockname(), False),)
+        side = Side(kind="farm", name="blue", management="", user="mover", addresses=addresses)
+        async with MoveEnd(side, "pw", trust(None)) as end:
+            with pytest.raises(ConnectFailed, match=r"0\.05 s"):
+                await IdleReceiver.open(end, "shop", "orders")

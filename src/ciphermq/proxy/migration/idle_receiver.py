@@ -43,7 +43,7 @@ class IdleReceiver:
 
         Raises TransportError, MoveError.
         """
-        reason: Exception | None = None
+        reason = "it has no backend"
         for node in broker.nodes:
             try:
                 async with asyncio.timeout(limits.MOVE_CONNECT_TIMEOUT):
@@ -55,7 +55,7 @@ class IdleReceiver:
                         await receiver.close()
                         raise
             except (OSError, EOFError) as error:  # a timeout is an OSError
-                reason = error
+                reason = str(error) or f"no answer within {limits.MOVE_CONNECT_TIMEOUT:g} s"
             except MoveError:
                 if await broker.api.ask("GET", "queues", vhost, queue) is not None:
                     raise

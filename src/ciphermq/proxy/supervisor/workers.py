@@ -190,8 +190,14 @@ class WorkerPool:
         # configuration, and any later change must reach the worker after `Begin` does.
         begin, descriptors = self._beginning(member.number)
         beginning = channel.ask(begin, descriptors)
-        async with asyncio.timeout(PROXY_WORKER_START):
-            await beginning
+        try:
+            async with asyncio.timeout(PROXY_WORKER_START):
+                await beginning
+        except TimeoutError:
+            raise ProxyError(
+                f"it was not ready within {PROXY_WORKER_START:g} s. Check whether the machine or "
+                "the container is short of CPU time or memory."
+            ) from None
 
     @staticmethod
     def _kill(member: _WorkerSlot) -> None:
