@@ -35,6 +35,7 @@ from ciphermq.proxy.migration.amqp_client import AmqpClient
 from ciphermq.proxy.migration.broker import MoveEnd
 from ciphermq.proxy.migration.idle_receiver import IdleReceiver
 from ciphermq.proxy.migration.message import MovedMessage, empty
+from ciphermq.proxy.migration.moved_queue import wait_until_unused
 
 _NOT_FOUND: Final = 404
 _POLL_INTERVAL: Final = 0.1
@@ -122,7 +123,7 @@ class KeepAliveConsumers:
         if (idle := self._quorum_consumers.get(queue)) is not None:
             self._quorum_consumers[queue] = None
             await idle.close()
-            await _until_consumers(link, queue, 0)
+            await wait_until_unused(link, queue, limits.MOVE_QUIET_TIMEOUT, own_consumers=0)
             return
         consumer = self._consumers.get(queue)
         if consumer is None or not consumer.held:
@@ -133,7 +134,7 @@ class KeepAliveConsumers:
         await link.call(methods.AmqpConsume(queue=queue), spec.Basic.ConsumeOk)
         del self._consumers[queue]
         await consumer.link.close()
-        await _until_consumers(link, queue, 1)
+        await wait_until_unused(link, queue, limits.MOVE_QUIET_TIMEOUT, own_consumers=1)
         prefetch = spec.Basic.Qos(prefetch_count=limits.MOVE_PREFETCH)
         await link.call(prefetch, spec.Basic.QosOk)
         for message in early:
@@ -187,15 +188,6 @@ async def _idle(broker: MoveEnd, vhost: str, queue: str) -> AmqpClient | IdleRec
             raise
         return None
     return link
-
-
-async def _until_consumers(link: AmqpClient, queue: str, most: int) -> None:
-    async with asyncio.timeout(limits.MOVE_QUIET_TIMEOUT):
-        while True:
-            _, consumers = await link.messages(queue)
-            if consumers <= most:
-                return
-            await asyncio.sleep(_POLL_INTERVAL)
 
 
 async def _start_consumer(consumer: _Consumer, queue: str, *, own: bool) -> None:

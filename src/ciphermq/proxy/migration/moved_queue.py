@@ -124,19 +124,21 @@ async def shielded(work: Coroutine[Any, Any, None]) -> None:
         raise
 
 
-async def wait_until_unused(source: AmqpClient, queue: MovedQueue, max_wait: float) -> None:
+async def wait_until_unused(
+    source: AmqpClient, queue: str, max_wait: float, *, own_consumers: int
+) -> None:
     """Wait until the queue has no consumers except the move's own; raise `MoveError` if not.
 
-    The clients are disconnected already, but the broker may take a moment to notice that.
+    The other consumers are disconnected already, but the broker may take a moment to notice that.
     """
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(max_wait):
             while True:
-                _, consumers = await source.messages(queue.name)
-                if consumers <= queue.guards:
+                _, consumers = await source.messages(queue)
+                if consumers <= own_consumers:
                     return
                 await asyncio.sleep(_SETTLE)
-    raise MoveError(f"queue {queue.name!r} has a consumer that does not end")
+    raise MoveError(f"queue {queue!r} has a consumer that does not end")
 
 
 async def make_exchange(target: AmqpClient, queue: str) -> None:

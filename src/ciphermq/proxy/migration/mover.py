@@ -154,9 +154,12 @@ class Mover:
             ) from error
         except BaseException:
             # An unexpected exception is a bug in the move. If no message has moved yet, don't leave
-            # the clients paused.
+            # the clients paused. Otherwise the clients stay away, so RabbitMQ is about to delete
+            # their auto-delete and expiring queues.
             if self.record.step == "prepared":
                 await _run_to_completion(self._unpause())
+            else:
+                await _run_to_completion(self._save_vanishing_queues())
             raise
         finally:
             await self._stop_keep_alives()

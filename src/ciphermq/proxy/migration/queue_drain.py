@@ -180,7 +180,7 @@ class QueueDrain:
         ready, _ = await self._source.messages(name)
         if ready == 0 and (await self._source.messages(name))[0] == 0 and not queue.guards:
             return
-        await wait_until_unused(self._source, queue, self._max_wait)
+        await wait_until_unused(self._source, name, self._max_wait, own_consumers=queue.guards)
         if queue.wrap != "on":
             await make_exchange(self._target, name)
         await self._until_target_accepts()
