@@ -54,8 +54,10 @@ class IdleReceiver:
                     except BaseException:
                         await receiver.close()
                         raise
-            except (OSError, EOFError) as error:  # a timeout is an OSError
-                reason = str(error) or f"no answer within {limits.MOVE_CONNECT_TIMEOUT:g} s"
+            except TimeoutError:
+                reason = f"no answer within {limits.MOVE_CONNECT_TIMEOUT:g} s"
+            except (OSError, EOFError) as error:
+                reason = str(error) or "the node has closed the connection"
             except MoveError:
                 if await broker.api.ask("GET", "queues", vhost, queue) is not None:
                     raise
