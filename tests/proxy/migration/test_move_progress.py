@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import io
+import os
 
 import pytest
 
@@ -24,6 +25,16 @@ def test_progress_lines_show_each_step_and_the_total() -> None:
     said = out.getvalue().splitlines()
     assert said[0] == "Pause"
     assert said[-1].startswith("  1,500 messages moved in ")
+
+
+def test_a_move_goes_on_when_nobody_reads_its_progress_any_more() -> None:
+    reading, writing = os.pipe()
+    os.close(reading)
+    with io.TextIOWrapper(io.FileIO(writing, "w")) as pipe:
+        lines = ProgressLines(pipe)
+        lines.step("Pause")
+        lines.end()
+    assert lines.now == "Pause"
 
 
 def test_a_progress_line_shows_why_a_move_stalls(monkeypatch: pytest.MonkeyPatch) -> None:

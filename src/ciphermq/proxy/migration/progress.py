@@ -35,7 +35,9 @@ class ProgressLines:
         self._print(text)
 
     def _print(self, text: str) -> None:
-        print(text, file=self._out, flush=True)
+        # Ctrl-C also ends a pipe's reader, such as `tee`, while the move must still save messages.
+        with suppress(OSError):
+            print(text, file=self._out, flush=True)
 
     def begin(self, total: int) -> None:
         self._total, self._count = total, 0
