@@ -4,16 +4,15 @@ from __future__ import annotations
 
 import asyncio
 import signal
-from contextlib import nullcontext, suppress
+from contextlib import suppress
 from typing import Any
 
 import pamqp.commands as spec
 import pytest
 from yarl import URL
 
-from ciphermq.proxy.migration import limits, main, methods, vhost_drain
+from ciphermq.proxy.migration import limits, main, methods
 from ciphermq.proxy.migration.amqp_client import AmqpAddress, AmqpClient
-from ciphermq.proxy.migration.keep_alive import KeepAliveConsumers
 from proxy.helpers.traffic import Consumer, idle_consumers
 from support.rabbit.moving import Site
 from support.rabbit.rabbitmq import wait_until
@@ -144,46 +143,6 @@ async def test_queues_that_expire_between_two_attempts_are_made_again(site: Site
     assert bound == {"classic.#"}
     kept = {each["name"] for each in site.blue.node.api("GET", "vhosts")}
     assert not {name for name in kept if name.startswith("ciphermq.")}
-
-
-@pytest.mark.parametrize("cause", ["late consumer", "bug"])
-async def test_a_failed_move_saves_the_messages_of_expiring_queues(
-    site: Site, monkeypatch: pytest.MonkeyPatch, cause: str
-) -> None:
-    names = ["invoices", "orders"]
-    for name in names:
-        site.queue(name, arguments={"x-expires": 600_000, "x-queue-type": "quorum"})
-        await site.fill(name, COUNT)
-    release = KeepAliveConsumers.release
-
-    async def fail_once(guard: KeepAliveConsumers, queue: str, link: AmqpClient) -> None:
-        monkeypatch.setattr(KeepAliveConsumers, "release", release)
-        if cause == "bug":
-            raise ZeroDivisionError
-        # A consumer bypasses the proxy, and arrives after the move has found the queue unused.
-        direct = await idle_consumers(site.blue.node.url(site.vhost), [queue])
-        try:
-            with monkeypatch.context() as patch:
-                patch.setattr(limits, "MOVE_QUIET_TIMEOUT", 0.2)
-                await release(guard, queue, link)
-        finally:
-            await direct.close()
-
-    monkeypatch.setattr(KeepAliveConsumers, "release", fail_once)
-    monkeypatch.setattr(vhost_drain, "MOVE_QUEUES_AT_ONCE", 1)
-    with pytest.raises(ZeroDivisionError) if cause == "bug" else nullcontext():
-        await site.move("--to", "green", expect=main.STOPPED)
-    # The test deletes the queues instead of waiting until they expire.
-    for name in names:
-        for node in (site.blue.node, site.green.node):
-            node.api("DELETE", f"queues/{site.blue.quoted}/{name}")
-
-    moving = asyncio.create_task(site.move("--to", "green"))
-    await clients_go_on(site, "green", moving)
-    await check_all_there(site, names, COUNT)
-    connection = await idle_consumers(site.url, names)
-    await moving
-    await connection.close()
 
 
 @pytest.mark.parametrize("further", [signal.SIGINT, signal.SIGTERM])

@@ -23,6 +23,8 @@ import time
 from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any, Literal
 
+import msgspec
+
 from ciphermq._common.hints import shell_words
 from ciphermq.errors import CipherMQError, MoveError, MoveRefused, MoveStopped
 from ciphermq.proxy.ctl import quote
@@ -140,29 +142,35 @@ class Mover:
         except (CipherMQError, asyncio.CancelledError) as error:
             cancelled = isinstance(error, asyncio.CancelledError)
             why = "interrupted" if cancelled else str(error)
+            await self._recover()
             if self.record.step != "prepared":
-                await _run_to_completion(self._save_vanishing_queues())
                 raise MoveStopped(self._advice(why)) from error
-            await _run_to_completion(self._unpause())
-            await self._keep_alives[self._source].wait_for_others(self._source, self.vhost)
-            await self._wait_for_consumers(self._source)
             await _run_to_completion(self._revoke_access())
             left = "".join(f". Left behind: {each}" for each in self.leftovers)
             raise MoveRefused(
                 f"Vhost {self.vhost!r} was not moved, and its clients continue at "
                 f"{self.record.source}: {why}{left}"
             ) from error
-        except BaseException:
-            # An unexpected exception is a bug in the move. If no message has moved yet, don't leave
-            # the clients paused. Otherwise the clients stay away, so RabbitMQ is about to delete
-            # their auto-delete and expiring queues.
-            if self.record.step == "prepared":
-                await _run_to_completion(self._unpause())
-            else:
-                await _run_to_completion(self._save_vanishing_queues())
+        except BaseException:  # a full disk, or a bug in the move
+            await self._recover()
             raise
         finally:
             await self._stop_keep_alives()
+
+    async def _recover(self) -> None:
+        """Keep a failed move from costing auto-delete and expiring queues their messages.
+
+        If no message has moved yet, the clients return to those queues. If the clients must stay
+        paused, the messages are saved. Once the clients are back, their queues are left alone.
+        """
+        if self.record.step == "prepared":
+            try:
+                await _run_to_completion(self._unpause())
+            finally:
+                await self._keep_alives[self._source].wait_for_others(self._source, self.vhost)
+                await self._wait_for_consumers(self._source)
+        elif self.record.held:
+            await _run_to_completion(self._save_vanishing_queues())
 
     async def _stop_keep_alives(self) -> None:
         for broker, guard in self._keep_alives.items():
@@ -183,7 +191,11 @@ class Mover:
         if not self._target_gone:
             try:
                 await self._set_vanishing_aside(source, ASIDE)
-            except CipherMQError:
+            except CipherMQError as error:
+                self._progress.step(
+                    f"If auto-delete queues at {source} still have messages, those may be lost, "
+                    f"because the move can't save them: {error}"
+                )
                 self._expiry_at_risk = bool(self._expiring)
         if self._expiring and self.record.step != "remapped":
             try:
@@ -212,8 +224,14 @@ class Mover:
         rest = {name: counts[name] for name in names if counts[name]}
         if place == ASIDE:
             rest |= dict.fromkeys(guard.holding - rest.keys(), 1)
-        if rest:
-            await set_aside(self.vhost, broker, rest, self._progress, guard, place)
+        # A queue can't be emptied while a consumer that bypasses the proxy uses it, and one queue's
+        # failure stops the others. So the unused queues are saved first.
+        own_consumers = {name: int(guard.has_consumer(name)) for name in rest}
+        first = await unused(broker, self.vhost, own_consumers)
+        for group in (first, rest.keys() - first):
+            if group:
+                sizes = {name: rest[name] for name in group}
+                await set_aside(self.vhost, broker, sizes, self._progress, guard, place)
 
     def _advice(self, why: str) -> str:
         if self._expiry_at_risk:
@@ -570,8 +588,9 @@ class Mover:
         self.record.left = bool(self.left)
 
     def _note(self, step: Step) -> None:
+        # The write can fail. The recovery must then assume the step that the next run will read.
+        self._records.write(msgspec.structs.replace(self.record, step=step))
         self.record.step = step
-        self._records.write(self.record)
 
     # --- clients --------------------------------------------------------------------------------
 

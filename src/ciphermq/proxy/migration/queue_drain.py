@@ -171,6 +171,9 @@ class QueueDrain:
             reason = self._failure or error
             await shielded(self._stop())
             raise reason from None
+        except Exception:
+            await shielded(self._stop())
+            raise
 
     async def _run(self, queue: MovedQueue, progress: Drained) -> None:
         name = queue.name

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from collections import deque
 from collections.abc import Container, Mapping
 from dataclasses import dataclass, field
@@ -26,6 +27,7 @@ from ciphermq.proxy.migration.moved_queue import (
     Drained,
     DrainHelpers,
     MovedQueue,
+    shielded,
     temporary_name,
 )
 from ciphermq.proxy.migration.progress import ProgressLines
@@ -261,7 +263,12 @@ async def _worker(work: _Work, *, first: bool) -> None:
                 queue, drained_as = work.todo.popleft()
                 drained = Drained()
                 work.done.append((queue, drained))
-                await drain.run(drained_as, drained)
+                try:
+                    await drain.run(drained_as, drained)
+                except BaseException:
+                    if drained_as.guards and queue["auto_delete"]:
+                        await shielded(_keep_alive_again(work, drained_as.name))
+                    raise
                 await work.guard.resume(work.source, work.vhost, drained_as.name)
         finally:
             # Close the source first, so that acknowledgements in flight arrive.
@@ -269,6 +276,16 @@ async def _worker(work: _Work, *, first: bool) -> None:
             await asyncio.gather(*(link.close() for link in more))
     finally:
         await target.close()
+
+
+async def _keep_alive_again(work: _Work, queue: str) -> None:
+    """Restore the keep-alive consumer of an auto-delete queue whose drain has stopped early.
+
+    The drain may have taken that consumer's place. RabbitMQ would then delete the queue with its
+    remaining messages as soon as the drain's connection closes.
+    """
+    with contextlib.suppress(CipherMQError):  # the caller reports why the drain has stopped
+        await work.guard.watch(work.source, work.vhost, [queue])
 
 
 def _is_connection_limit(error: CipherMQError) -> bool:
