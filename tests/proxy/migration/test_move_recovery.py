@@ -12,11 +12,12 @@ import pytest
 
 from ciphermq.errors import MoveError
 from ciphermq.proxy.migration import limits, main, methods, vhost_drain
+from ciphermq.proxy.migration.amqp_client import AmqpClient
 from ciphermq.proxy.migration.keep_alive import KeepAliveConsumers
 from ciphermq.proxy.migration.queue_drain import QueueDrain
 from ciphermq.proxy.migration.record import MoveRecordStore
-from proxy.helpers.draining import read
-from proxy.helpers.traffic import idle_consumers
+from proxy.helpers.draining import broker, read
+from proxy.helpers.traffic import Consumer, idle_consumers
 from support.rabbit.moving import Site
 from support.waiting import until_async
 
@@ -27,10 +28,10 @@ COUNT = 100
 NUMBERS = list(range(COUNT))
 
 
-async def make_queues(site: Site, **settings) -> None:
+async def make_queues(site: Site, count: int = COUNT, **settings) -> None:
     for name in QUEUES:
         site.queue(name, **settings)
-        await site.fill(name, COUNT)
+        await site.fill(name, count)
 
 
 def expire(site: Site, name: str) -> None:
@@ -41,6 +42,18 @@ def expire(site: Site, name: str) -> None:
 
 async def moved_numbers(site: Site, name: str) -> list[int]:
     return [int(each.body) for each in await read(site.green, name)]
+
+
+async def is_from_4_3(site: Site) -> bool:
+    async with broker(site.blue) as source:
+        await source.identify()
+        return source.is_from(4, 3)
+
+
+def let_keep_alives_hold_a_message(site: Site, patch: pytest.MonkeyPatch) -> None:
+    """Give each keep-alive consumer a message, as RabbitMQ 4.3 always does."""
+    patch.setattr(methods, "AmqpConsumeWithoutCredit", methods.AmqpConsume)
+    site.blue.node.api("PUT", f"vhost-limits/{site.blue.quoted}/max-queues", {"value": len(QUEUES)})
 
 
 def fill_disk(patch: pytest.MonkeyPatch, when) -> asyncio.Event:
@@ -58,6 +71,34 @@ def fill_disk(patch: pytest.MonkeyPatch, when) -> asyncio.Event:
     return full
 
 
+async def test_ctrl_c_while_a_keep_alive_consumer_ends_loses_nothing(
+    site: Site, monkeypatch
+) -> None:
+    await make_queues(site, auto_delete=True)
+    let_keep_alives_hold_a_message(site, monkeypatch)
+    release = KeepAliveConsumers.release
+
+    async def release_and_interrupt(guard, queue, link) -> None:
+        monkeypatch.setattr(KeepAliveConsumers, "release", release)
+        keep_alive = guard._consumers[queue].link
+
+        async def close_late() -> None:
+            signal.raise_signal(signal.SIGINT)
+            await asyncio.sleep(0.2)
+            await AmqpClient.close(keep_alive)
+
+        monkeypatch.setattr(keep_alive, "close", close_late)
+        await release(guard, queue, link)
+
+    monkeypatch.setattr(KeepAliveConsumers, "release", release_and_interrupt)
+    await site.move("--to", "green", expect=main.STOPPED)
+    await until_async(lambda: not site.blue.counts())
+
+    await site.move("--to", "green")
+    for name in QUEUES:
+        assert sorted(await moved_numbers(site, name)) == NUMBERS
+
+
 @pytest.mark.parametrize("cause", ["Ctrl-C", "refusal", "bug"])
 @pytest.mark.parametrize("keep_alive", ["idle", "holding"])
 async def test_auto_delete_queues_survive_a_stop_in_mid_move(
@@ -65,10 +106,7 @@ async def test_auto_delete_queues_survive_a_stop_in_mid_move(
 ) -> None:
     await make_queues(site, auto_delete=True)
     if keep_alive == "holding":
-        # These settings give each keep-alive consumer a message, as RabbitMQ 4.3 always does.
-        monkeypatch.setattr(methods, "AmqpConsumeWithoutCredit", methods.AmqpConsume)
-        limit = {"value": len(QUEUES)}
-        site.blue.node.api("PUT", f"vhost-limits/{site.blue.quoted}/max-queues", limit)
+        let_keep_alives_hold_a_message(site, monkeypatch)
     until_empty = QueueDrain._until_empty
 
     async def fail_once(*_) -> None:
@@ -86,7 +124,10 @@ async def test_auto_delete_queues_survive_a_stop_in_mid_move(
 
     await site.move("--to", "green")
     for name in QUEUES:
-        assert sorted(await moved_numbers(site, name)) == NUMBERS
+        numbers = await moved_numbers(site, name)
+        assert sorted(numbers) == NUMBERS
+        if keep_alive == "idle" and not await is_from_4_3(site):
+            assert numbers == NUMBERS
 
 
 async def test_a_consumer_of_one_queue_does_not_cost_another_queue_its_messages(
@@ -120,18 +161,23 @@ async def test_a_consumer_of_one_queue_does_not_cost_another_queue_its_messages(
     assert await moved_numbers(site, other) == NUMBERS
 
 
+@pytest.mark.parametrize("count", [1, COUNT])
 async def test_a_full_disk_before_the_first_message_keeps_queues_until_clients_return(
-    site: Site, monkeypatch
+    site: Site, monkeypatch, count: int
 ) -> None:
-    await make_queues(site, auto_delete=True)
+    await make_queues(site, count, auto_delete=True)
+    let_keep_alives_hold_a_message(site, monkeypatch)
+    monkeypatch.setattr(limits, "MOVE_CLOSE_TIMEOUT", 120)
     full = fill_disk(monkeypatch, lambda record: record.step == "draining")
     moving = asyncio.create_task(site.move("--to", "green"))
     await until_async(lambda: moving.done() or (full.is_set() and not site.paused))
-    await asyncio.wait([moving], timeout=0.5)  # the client needs a moment to reconnect
+    await asyncio.wait([moving], timeout=0.5)  # the clients need a moment to reconnect
 
     assert (site.farm, site.paused) == ("blue", False)
-    for name in QUEUES:
-        assert sorted(int(each.body) for each in await read(site.blue, name)) == NUMBERS
+    consumers = [Consumer(site.url, name, count) for name in QUEUES]
+    async with asyncio.timeout(60):
+        await asyncio.gather(*(each.run() for each in consumers))
+    assert [sorted(each.seen) for each in consumers] == [NUMBERS[:count]] * len(QUEUES)
     with pytest.raises(OSError, match="No space"):
         await moving
 
@@ -156,3 +202,45 @@ async def test_a_full_disk_after_the_last_message_loses_no_expiring_queue(
     await site.move("--to", "green")
     for name in QUEUES:
         assert await moved_numbers(site, name) == NUMBERS
+
+
+async def test_an_undo_reverts_a_mapping_that_was_never_recorded(site: Site, monkeypatch) -> None:
+    await make_queues(site)
+    with monkeypatch.context() as patch:
+        fill_disk(patch, lambda record: record.step == "remapped")
+        with pytest.raises(OSError, match="--back"):
+            await site.move("--to", "green")
+    assert site.farm == "green"
+
+    await site.move("--back")
+    assert (site.farm, site.paused) == ("blue", False)
+    assert site.blue.counts() == dict.fromkeys(QUEUES, COUNT)
+
+
+async def test_a_stop_after_the_mapping_names_the_queues_that_will_expire(
+    site: Site, monkeypatch
+) -> None:
+    """The record's file is replaced, but its directory can't be synced."""
+    await make_queues(site, arguments={"x-expires": 600_000})
+
+    def fail_once_remapped(_directory) -> None:
+        if site.record()["step"] == "remapped":
+            raise OSError(errno.EIO, "Input/output error")
+
+    with monkeypatch.context() as patch:
+        patch.setattr("ciphermq.proxy.migration.record.disk.sync_directory", fail_once_remapped)
+        with pytest.raises(OSError, match=r"invoices, orders.* 600 s"):
+            await site.move("--to", "green")
+
+    await site.move("--to", "green")
+    assert site.green.counts() == dict.fromkeys(QUEUES, COUNT)
+
+
+async def test_a_move_that_cannot_save_auto_delete_queues_says_so(site: Site, monkeypatch) -> None:
+    await make_queues(site, auto_delete=True)
+
+    async def refuse(*_) -> None:
+        raise MoveError("the broker refuses")
+
+    monkeypatch.setattr(QueueDrain, "prepare", refuse)
+    assert "auto-delete" in await site.move("--to", "green", "--json", expect=main.STOPPED)

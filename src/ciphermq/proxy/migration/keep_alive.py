@@ -35,7 +35,7 @@ from ciphermq.proxy.migration.amqp_client import AmqpClient
 from ciphermq.proxy.migration.broker import MoveEnd
 from ciphermq.proxy.migration.idle_receiver import IdleReceiver
 from ciphermq.proxy.migration.message import MovedMessage, empty
-from ciphermq.proxy.migration.moved_queue import wait_until_unused
+from ciphermq.proxy.migration.moved_queue import shielded, wait_until_unused
 
 _NOT_FOUND: Final = 404
 _POLL_INTERVAL: Final = 0.1
@@ -71,6 +71,11 @@ class KeepAliveConsumers:
         holds.
         """
         return {queue for queue, each in self._consumers.items() if each.held}
+
+    @property
+    def has_auto_delete_queues(self) -> bool:
+        """Whether any auto-delete queue has a keep-alive consumer now."""
+        return bool(self._consumers)
 
     def has_consumer(self, queue: str) -> bool:
         """Whether this queue has a keep-alive consumer now."""
@@ -119,10 +124,13 @@ class KeepAliveConsumers:
         For a quorum queue that expires when unused, the keep-alive consumer is ended even if it
         holds no message. Otherwise `link` would get nothing if the queue allows only a single
         active consumer. The queue won't expire in the short time until `link` consumes from it.
+
+        A cancellation waits until the keep-alive consumer has ended. Otherwise that consumer would
+        stay, and a stopping move would mistake it for a client's.
         """
         if (idle := self._quorum_consumers.get(queue)) is not None:
             self._quorum_consumers[queue] = None
-            await idle.close()
+            await shielded(idle.close())
             await wait_until_unused(link, queue, limits.MOVE_QUIET_TIMEOUT, own_consumers=0)
             return
         consumer = self._consumers.get(queue)
@@ -133,7 +141,7 @@ class KeepAliveConsumers:
         await link.call(spec.Basic.Qos(prefetch_count=1), spec.Basic.QosOk)
         await link.call(methods.AmqpConsume(queue=queue), spec.Basic.ConsumeOk)
         del self._consumers[queue]
-        await consumer.link.close()
+        await shielded(consumer.link.close())
         await wait_until_unused(link, queue, limits.MOVE_QUIET_TIMEOUT, own_consumers=1)
         prefetch = spec.Basic.Qos(prefetch_count=limits.MOVE_PREFETCH)
         await link.call(prefetch, spec.Basic.QosOk)
@@ -155,10 +163,10 @@ class KeepAliveConsumers:
             async with asyncio.timeout(limits.MOVE_CLOSE_TIMEOUT):
                 link = await broker.link(vhost)
                 try:
-                    for queue in self._consumers:
+                    for queue, consumer in self._consumers.items():
                         while True:
                             ready, consumers = await link.messages(queue)
-                            if consumers > 1 or not ready:
+                            if consumers > 1 or not (ready or consumer.held):
                                 break
                             await asyncio.sleep(_POLL_INTERVAL)
                 finally:

@@ -23,8 +23,6 @@ import time
 from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any, Literal
 
-import msgspec
-
 from ciphermq._common.hints import shell_words
 from ciphermq.errors import CipherMQError, MoveError, MoveRefused, MoveStopped
 from ciphermq.proxy.ctl import quote
@@ -48,6 +46,7 @@ from ciphermq.proxy.migration.plan import MoveOptions
 from ciphermq.proxy.migration.progress import ProgressLines
 from ciphermq.proxy.migration.record import MoveRecord, MoveRecordStore, Step
 from ciphermq.proxy.migration.vhost_drain import drain_vhost, set_aside, take_back, take_left
+from ciphermq.proxy.model import Target
 
 _POLL = 0.05
 _NEW_QUORUM_QUEUE_WAIT = 2.0
@@ -101,6 +100,8 @@ class Mover:
         """Whether Ctrl-C or a signal arrived during a step that must run to its end."""
         self._expiry_at_risk = False
         """Whether an interrupted move could not save the messages of queues that will expire."""
+        self._auto_delete_at_risk = False
+        """Whether an interrupted move could not save the messages of auto-delete queues."""
         self._config_file_was_current: bool | None = None
         self._target_gone = False
         self._cleaner = MoveCleanUp(record, self._grant_access)
@@ -151,14 +152,16 @@ class Mover:
                 f"Vhost {self.vhost!r} was not moved, and its clients continue at "
                 f"{self.record.source}: {why}{left}"
             ) from error
-        except BaseException:  # a full disk, or a bug in the move
+        except BaseException as error:  # a full disk, or a bug in the move
             await self._recover()
+            if self.record.held:
+                error.add_note(self._advice("The move has stopped"))
             raise
         finally:
             await self._stop_keep_alives()
 
     async def _recover(self) -> None:
-        """Keep a failed move from costing auto-delete and expiring queues their messages.
+        """Preserve the messages of auto-delete and expiring queues after a failure.
 
         If no message has moved yet, the clients return to those queues. If the clients must stay
         paused, the messages are saved. Once the clients are back, their queues are left alone.
@@ -191,13 +194,13 @@ class Mover:
         if not self._target_gone:
             try:
                 await self._set_vanishing_aside(source, ASIDE)
-            except CipherMQError as error:
-                self._progress.step(
-                    f"If auto-delete queues at {source} still have messages, those may be lost, "
-                    f"because the move can't save them: {error}"
-                )
+            except CipherMQError:
+                self._auto_delete_at_risk = self._keep_alives[source].has_auto_delete_queues
                 self._expiry_at_risk = bool(self._expiring)
-        if self._expiring and self.record.step != "remapped":
+        if self.record.step == "remapped":
+            # The next run only unpauses the vhost, so the messages must stay in their queues.
+            self._expiry_at_risk = bool(self._expiring)
+        elif self._expiring:
             try:
                 # The temporary vhost `KEPT` holds the messages that an earlier attempt saved from
                 # expiring queues. This attempt may have stopped while it was putting them back. A
@@ -234,6 +237,8 @@ class Mover:
                 await set_aside(self.vhost, broker, sizes, self._progress, guard, place)
 
     def _advice(self, why: str) -> str:
+        if self._auto_delete_at_risk:
+            why += " (any messages that were still in auto-delete queues may be lost)"
         if self._expiry_at_risk:
             soonest = min(self._expiring.values())
             why += (
@@ -290,6 +295,14 @@ class Mover:
         await self._proxy.remap(self.vhost, self.record.target)
         self._note("remapped")
         await self._save()
+
+    async def _map_back(self) -> None:
+        """Undo the mapping of an earlier run, which has ended before it could record that step."""
+        target = self.record.target
+        if await self._proxy.target(self.vhost) == Target(target.kind, target.name):
+            self._progress.step(f"Map to {self.record.source}")
+            await self._proxy.remap(self.vhost, self.record.source)
+            await self._save()
 
     async def _back(self) -> int:
         if self.record.step == "draining":
@@ -553,6 +566,8 @@ class Mover:
     async def _open(self, step: Literal["done", "undone"]) -> None:
         """Unpause the vhost, so that clients continue on the side that now holds the messages."""
         await self._count_refused()
+        if step == "undone":
+            await self._map_back()
         self._progress.step("Unpause")
         await self._unpause()
         if self._config_file_was_current is False:
@@ -588,9 +603,16 @@ class Mover:
         self.record.left = bool(self.left)
 
     def _note(self, step: Step) -> None:
-        # The write can fail. The recovery must then assume the step that the next run will read.
-        self._records.write(msgspec.structs.replace(self.record, step=step))
+        before = self.record.step
         self.record.step = step
+        try:
+            self._records.write(self.record)
+        except OSError:
+            # The write may have failed before or after it replaced the file. The recovery must
+            # assume the step that the next run will read.
+            stored = self._records.read()
+            self.record.step = before if stored is None else stored.step
+            raise
 
     # --- clients --------------------------------------------------------------------------------
 

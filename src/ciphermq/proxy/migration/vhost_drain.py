@@ -266,10 +266,10 @@ async def _worker(work: _Work, *, first: bool) -> None:
                 try:
                     await drain.run(drained_as, drained)
                 except BaseException:
-                    if drained_as.guards and queue["auto_delete"]:
-                        await shielded(_keep_alive_again(work, drained_as.name))
+                    if drained_as.guards:
+                        await shielded(_keep_alive_again(work, queue))
                     raise
-                await work.guard.resume(work.source, work.vhost, drained_as.name)
+                await shielded(work.guard.resume(work.source, work.vhost, drained_as.name))
         finally:
             # Close the source first, so that acknowledgements in flight arrive.
             await source.close()
@@ -278,14 +278,17 @@ async def _worker(work: _Work, *, first: bool) -> None:
         await target.close()
 
 
-async def _keep_alive_again(work: _Work, queue: str) -> None:
-    """Restore the keep-alive consumer of an auto-delete queue whose drain has stopped early.
+async def _keep_alive_again(work: _Work, queue: Json) -> None:
+    """Restore the keep-alive consumer of a queue whose drain has stopped early.
 
     The drain may have taken that consumer's place. RabbitMQ would then delete the queue with its
-    remaining messages as soon as the drain's connection closes.
+    remaining messages after the drain's connection closes.
     """
     with contextlib.suppress(CipherMQError):  # the caller reports why the drain has stopped
-        await work.guard.watch(work.source, work.vhost, [queue])
+        if queue["auto_delete"]:
+            await work.guard.watch(work.source, work.vhost, [queue["name"]])
+        else:
+            await work.guard.resume(work.source, work.vhost, queue["name"])
 
 
 def _is_connection_limit(error: CipherMQError) -> bool:
