@@ -217,6 +217,21 @@ async def test_an_undo_reverts_a_mapping_that_was_never_recorded(site: Site, mon
     assert site.blue.counts() == dict.fromkeys(QUEUES, COUNT)
 
 
+async def test_an_undo_finishes_although_the_proxy_has_lost_its_map(
+    site: Site, monkeypatch
+) -> None:
+    await make_queues(site)
+    with monkeypatch.context() as patch:
+        fill_disk(patch, lambda record: record.step == "remapped")
+        with pytest.raises(OSError, match="No space"):
+            await site.move("--to", "green")
+    site.proxy("MAP", "UNMAP", site.vhost)
+
+    await site.move("--back")
+    assert not site.paused
+    assert site.blue.counts() == dict.fromkeys(QUEUES, COUNT)
+
+
 async def test_a_stop_after_the_mapping_names_the_queues_that_will_expire(
     site: Site, monkeypatch
 ) -> None:

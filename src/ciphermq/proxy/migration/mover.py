@@ -297,12 +297,17 @@ class Mover:
         await self._save()
 
     async def _map_back(self) -> None:
-        """Undo the mapping of an earlier run, which has ended before it could record that step."""
-        target = self.record.target
-        if await self._proxy.target(self.vhost) == Target(target.kind, target.name):
+        """Map the vhost to the source if an earlier run has remapped it without recording that."""
+        try:
+            mapped = await self._proxy.target(self.vhost)
+        except MoveError:  # the vhost has no map, for example after the proxy's restart
+            return
+        if mapped == Target(self.record.target.kind, self.record.target.name):
             self._progress.step(f"Map to {self.record.source}")
             await self._proxy.remap(self.vhost, self.record.source)
             await self._save()
+            # The earlier run's mapping may have been the only difference from the file.
+            self._config_file_was_current = await self._proxy.file_is_current()
 
     async def _back(self) -> int:
         if self.record.step == "draining":

@@ -281,8 +281,9 @@ async def _worker(work: _Work, *, first: bool) -> None:
 async def _keep_alive_again(work: _Work, queue: Json) -> None:
     """Restore the keep-alive consumer of a queue whose drain has stopped early.
 
-    The drain may have taken that consumer's place. RabbitMQ would then delete the queue with its
-    remaining messages after the drain's connection closes.
+    The drain may have taken that consumer's place. When the drain's connection closes, RabbitMQ
+    would then delete an auto-delete queue at once, and an expiring queue after its expiry time. So
+    this function waits even for a broker that an alarm blocks.
     """
     with contextlib.suppress(CipherMQError):  # the caller reports why the drain has stopped
         if queue["auto_delete"]:
