@@ -26,7 +26,7 @@ from cluster.helpers.rabbitmq_kit import options
 from cluster.helpers.servers_kit import running
 from support.machine.nowhere import NOWHERE, NOWHERE_PORT
 from support.queues.engine_kit import batch, consume, fetch, publish
-from support.rabbit.rabbitmq import Node, RabbitMQ, Vhost
+from support.rabbit.rabbitmq import RabbitMQ, Vhost
 from support.waiting import until_async
 
 pytestmark = pytest.mark.extended
@@ -136,19 +136,13 @@ async def test_names_of_the_servers_are_reserved(vhost: Vhost, topology: Postgre
             await publish(found, batch("ciphermq.expired"))
 
 
-def limit_size(node: Node, most: str) -> None:
-    """Set RabbitMQ's limit of a message's size, which 4.x reads only at its start."""
-    node.evaluate(f"application:set_env(rabbit, max_message_size, {most})")
-    node.evaluate(f"persistent_term:put(max_message_size, {most})")
-
-
 async def test_an_alarm_and_a_batch_that_is_too_large_are_reported(
     rabbitmq_alone: RabbitMQ, topology: PostgresTopology
 ) -> None:
     node = rabbitmq_alone.start("blue")
     with node.vhost() as vhost:
-        before = node.evaluate("application:get_env(rabbit, max_message_size, 134217728)")
-        limit_size(node, "50000")
+        before = node.size_limit()
+        node.set_size_limit(50_000)
         try:
             async with running(vhost, topology, timeout=2.0) as found:
                 await found.declare_queue(QueueSpec("q"))
@@ -174,7 +168,7 @@ async def test_an_alarm_and_a_batch_that_is_too_large_are_reported(
                 got = await found.fetch("q", client="r", owner=owner, messages=4)
                 assert second.header.batch_id not in [each.batch_id for each in got]
         finally:
-            limit_size(node, before)
+            node.set_size_limit(before)
 
 
 @pytest.mark.parametrize("lacking", ["configure", "write", "read"])

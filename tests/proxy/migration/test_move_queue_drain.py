@@ -126,7 +126,8 @@ async def test_thousands_keep_their_order(old: Vhost, new: Vhost) -> None:
 
 async def test_large_and_empty_messages_are_moved_unchanged(old: Vhost, new: Vhost) -> None:
     declare("sizes", old, new)
-    bodies = [b"", b"x" * 20_000_000, b"y", b"z" * (MOVE_FRAME_MAX - 8), b"\xce" * 131_073]
+    largest = min(20_000_000, old.node.size_limit())  # RabbitMQ 4 accepts only 16 MiB
+    bodies = [b"", b"x" * largest, b"y", b"z" * (MOVE_FRAME_MAX - 8), b"\xce" * 131_073]
     async with channel_to(old) as channel:
         for body in bodies:
             await channel.basic_publish(body, routing_key="sizes")

@@ -40,13 +40,12 @@ def site(
 @contextmanager
 def largest(node: Node, size: int) -> Iterator[None]:
     """The node takes messages of up to so many bytes, as RabbitMQ 4 does with fewer than 3."""
-    key = "rabbit, max_message_size"
-    before = node.evaluate(f"element(2, application:get_env({key}))")
-    node.evaluate(f"application:set_env({key}, {size})")
+    before = node.size_limit()
+    node.set_size_limit(size)
     try:
         yield
     finally:
-        node.evaluate(f"application:set_env({key}, {before})")
+        node.set_size_limit(before)
 
 
 async def all_there(site: Site) -> None:
