@@ -142,7 +142,8 @@ async def test_queues_that_expire_between_two_attempts_are_made_again(site: Site
     }
     assert bound == {"classic.#"}
     kept = {each["name"] for each in site.blue.node.api("GET", "vhosts")}
-    assert not {name for name in kept if name.startswith("ciphermq.")}
+    # Other tests use this node at the same time, and may have temporary vhosts of their own.
+    assert {name for name in kept if name.endswith(site.vhost)} == {site.vhost}
 
 
 @pytest.mark.parametrize("further", [signal.SIGINT, signal.SIGTERM])
