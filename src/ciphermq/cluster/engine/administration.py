@@ -98,6 +98,11 @@ class QueueAdministration:
         """
         await self._repaired(queue)
         self._arrivals.require(queue)
+        for reader in self._readers.of(queue):
+            # During a requeue, batches are neither in the reader's queue nor ready in RabbitMQ.
+            # They may also go to another reader, so let all requeues end before purging any reader.
+            async with reader.requeuing:
+                pass
         here = sum(self._broker.purge(reader.key) for reader in self._readers.of(queue))
         async with self._browser.changing(queue):
             if await self._payloads.has_manifest(queue):
@@ -164,7 +169,7 @@ class QueueAdministration:
         async def change() -> T:
             async with self._browser.changing(name), AsyncExitStack() as stack:
                 for reader in self._readers.of(name):
-                    if ready_entries(reader.queue):
+                    if ready_entries(reader.queue) or reader.requeuing.locked():
                         await stack.enter_async_context(reader.requeuing)
                         stack.callback(reader.resume)
                         await self._requeue_prefetched(reader)

@@ -128,11 +128,12 @@ class ConditionalDeletion:
         readers = self._readers.of(name)
         try:
             for reader in readers:
-                # Ignore a lost channel: RabbitMQ then requeues its messages anyway.
-                with suppress(Refused, *FAILURES):
-                    await reader.stop()
-                await self._returns.requeue_ready(reader)
-                await reader.flush()
+                async with reader.requeuing:
+                    # Ignore a lost channel: RabbitMQ then requeues its messages anyway.
+                    with suppress(Refused, *FAILURES):
+                        await reader.stop()
+                    await self._returns.requeue_ready(reader)
+                    await reader.flush()
             yield
         finally:
             for reader in readers:

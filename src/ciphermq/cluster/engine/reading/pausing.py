@@ -72,7 +72,8 @@ class QueuePausing:
     async def _follow(self, name: str) -> None:
         await self._topology.learn_queue(name)
         for reader in self._readers.of(name):
-            if reader.queue.spec.paused and (reader.consumers or ready_entries(reader.queue)):
+            has_prefetched = ready_entries(reader.queue) or reader.requeuing.locked()
+            if reader.queue.spec.paused and (reader.consumers or has_prefetched):
                 # Ignore a lost channel: RabbitMQ then requeues its messages anyway.
                 with suppress(Refused, *FAILURES):
                     await self._manager.requeue_ready(reader)

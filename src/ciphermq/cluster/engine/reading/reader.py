@@ -30,6 +30,7 @@ from ciphermq.cluster.engine.nodes.connections import FAILURES, ClusterConnectio
 from ciphermq.cluster.engine.nodes.consumers import start_consumer
 from ciphermq.cluster.engine.publishing.order import ArrivalOrder
 from ciphermq.cluster.engine.reading.acked import AckedBatches
+from ciphermq.cluster.engine.reading.requeue_pace import REQUEUE_GROUP, RequeuePace
 from ciphermq.errors import NotFound, Refused, Unavailable
 from ciphermq.server.broker.queues import Queue, QueueEntry
 
@@ -44,9 +45,6 @@ can't deliver them, but must prefetch them to reach the batches behind them.
 _LINGER: Final = 1.0
 _RETRY_DELAY: Final = 0.5
 _CLOSE_TIMEOUT: Final = 5.0
-_REQUEUE_GROUP: Final = 16
-"""How many messages are requeued at once. RabbitMQ doesn't keep the order if more than 32 are
-requeued together."""
 _MAX_REFETCHED: Final = 2 * _MAX_PREFETCH
 """The most requeued messages that `take_requeued` fetches back from RabbitMQ. This is twice a
 reader's usual maximum prefetch. An operator's listing can leave more, which `requeue` then passes
@@ -71,14 +69,11 @@ _RECOVERY_PERIOD: Final = 90.0
 server leaves a partitioned node within seconds, but with the default `net_ticktime` the other nodes
 take up to 75 seconds to notice the partition.
 """
-_REQUEUE_POLL_INTERVAL: Final = 0.005
-_REQUEUE_POLLS: Final = 20
-"""How many times to check whether requeued messages are back in the queue. The wait is bounded
-because another consumer may take them."""
 _TRANSIT_POLL_INTERVAL: Final = 0.005
-_TRANSIT_TIMEOUT: Final = 1.0
+_TRANSIT_TIMEOUT: Final = 3.0
 """The most seconds that a reader waits for batches in transit before it cancels its consumers. The
-wait is bounded because a faulty node may never deliver those batches.
+wait should outlast a slow disk. But a faulty node may never deliver those batches, and the server
+must still confirm a pause within the 5 seconds of a roll call.
 """
 _UNKNOWN: Final = "", ""
 _TIMED_OUT: Final = re.compile(
@@ -722,7 +717,6 @@ class QueueReader:
         """Requeue the deliveries `tags` in this order, unless their `channel` has been lost."""
         if channel is None:
             return
-        left = tags
         scan = None
         try:
             if tags and self._has_more_requeued:
@@ -732,33 +726,46 @@ class QueueReader:
                 scan = QueueScan(self.connection, channel, self.name, await self._waiting(channel))
                 with suppress(Unavailable):
                     await scan.take_requeued()
-            while left:
-                some, left = left[:_REQUEUE_GROUP], left[_REQUEUE_GROUP:]
-                before = await self._waiting(channel) if left or scan else 0
-                if channel is not self._channel:
-                    return
-                for tag in some:
-                    # Keep each tag in `_unacked` until the moment when it is requeued. If it were
-                    # removed earlier, a `multiple` ack of later tags could ack it by mistake.
-                    if self._unacked.pop(tag, None) is not None:
-                        await channel.basic_nack(tag, requeue=True, wait=False)
-                polls = 0
-                while (
-                    (left or scan)
-                    and polls < _REQUEUE_POLLS
-                    and await self._waiting(channel) < before + len(some)
-                ):
-                    polls += 1
-                    await asyncio.sleep(_REQUEUE_POLL_INTERVAL)
+            await self._nack_in_groups(tags, channel, scan)
         except FAILURES:
             await self._failed(channel)
         finally:
             if scan is not None:
                 await scan.close()
+        if channel is not self._channel:
+            return
         await self.flush()
         if channel is self._channel:
             for tag in tags:
                 self._unsettled.pop(tag, None)
+
+    async def _nack_in_groups(
+        self, tags: list[int], channel: Channel, scan: QueueScan | None
+    ) -> None:
+        """Nack `tags`, and wait after each group that more batches follow, including a scan's."""
+        windows = scan.windows if scan else 0
+        pace = RequeuePace(channel, self.name, self._stopped_consumers() + windows)
+        if scan or len(tags) > REQUEUE_GROUP:
+            await pace.read_counts()
+        left = [tag for tag in tags if tag in self._unacked]
+        while left and channel is self._channel:
+            some, left = left[:REQUEUE_GROUP], left[REQUEUE_GROUP:]
+            for tag in some:
+                # Keep each tag in `_unacked` until the moment when it is requeued. If it were
+                # removed earlier, a `multiple` ack of later tags could ack it by mistake.
+                if self._unacked.pop(tag, None) is not None:
+                    await channel.basic_nack(tag, requeue=True, wait=False)
+            if left or scan:
+                await pace.wait_for(len(some))
+
+    def _stopped_consumers(self) -> int:
+        """Return how many consumers RabbitMQ counts only because of our unacked deliveries.
+
+        Those are our cancelled consumers, and one for each message that we have fetched.
+        """
+        holders = {each.consumer_tag for each in self._unsettled.values()}
+        fetched = self._unacked.keys() - self._unsettled.keys() - self._acks
+        return len(holders.difference(self._consumers)) + len(fetched)
 
     async def _waiting(self, channel: Channel) -> int:
         """Return how many ready messages the queue contains."""

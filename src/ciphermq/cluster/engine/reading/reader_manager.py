@@ -239,13 +239,18 @@ class ReaderManager:
         """Requeue everything that a reader holds, and stop the reader."""
         for held in list(reader.queue.held.values()):
             self._broker.return_undelivered(held, self._clock())
-        # Ignore a lost channel: RabbitMQ then requeues its messages anyway.
-        with suppress(Refused, *FAILURES):
-            await reader.stop()
-        if reader.key not in OWN_READERS:
-            await self._returns.requeue_ready(reader)
-        await reader.flush()
-        reader.abandon()
+        # The reader may be partway through a requeue, because its client has just left. Let that
+        # finish: if the channel were closed instead, RabbitMQ would return the rest out of order.
+        try:
+            async with reader.requeuing:
+                # Ignore a lost channel: RabbitMQ then requeues its messages anyway.
+                with suppress(Refused, *FAILURES):
+                    await reader.stop()
+                if reader.key not in OWN_READERS:
+                    await self._returns.requeue_ready(reader)
+                await reader.flush()
+        finally:
+            reader.abandon()
 
     def end(self, name: str, reason: str) -> None:
         """Close the readers of a queue that is gone, and report the reason to their consumers."""

@@ -38,7 +38,7 @@ _SUBJECT: Final = "takeover"
 _TIMEOUT: Final = 2.0
 """How many seconds a new consumer waits for the other servers to requeue batches. A server may
 still hold batches that it prefetched for a consumer that has stopped. A longer wait is pointless,
-because by then each server has requeued such batches of its own accord.
+because by then each server has requeued such batches of its own accord, unless RabbitMQ stalls.
 """
 _SLOW_COUNT: Final = 0.2
 """If RabbitMQ takes longer than this many seconds to count a queue's consumers, the count may be
