@@ -59,6 +59,25 @@ def test_one_dead_letter_is_shown_dropped_and_redriven(capsys: Capture) -> None:
     assert run_json(capsys, "dead", "list", "bob")[1][0]["broker_ids"] == [stays]
 
 
+def test_a_dead_letter_whose_key_is_lost_is_not_reported_as_gone(
+    deployment, tmp_path, capsys: Capture
+) -> None:
+    with (
+        Outbox(tmp_path / "outbox.db", identity=deployment.load("alice")) as outbox,
+        sync.connect(identity="alice") as alice,
+        sync.connect(identity="bob") as bob,
+    ):
+        wanted = outbox.add("unreadable soon", to="bob")
+        alice.drain(outbox)
+        bob.fetch("bob", 1)[0].reject()
+    deployment.identity("bob").rename(tmp_path / "bob.lost")
+    assert run(["identity", "add", "bob", "--replace", "--no-passphrase"]) == 0
+    assert run(["dead", "drop", "bob", wanted, "--yes", "-i", "bob"]) == 3
+    assert "`ciphermq dead list dead.bob`" in capsys.readouterr().err
+    _, (row,) = run_json(capsys, "dead", "list", "dead.bob")
+    assert run(["dead", "drop", "bob", *row["broker_ids"], "--yes", "-i", "bob"]) == 0
+
+
 def test_a_decoy_under_an_outboxs_id_does_not_hide_the_real_dead_letter(
     deployment, tmp_path, monkeypatch, capsys: Capture
 ) -> None:

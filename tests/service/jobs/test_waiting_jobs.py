@@ -308,7 +308,7 @@ def reject_after_retry(jobs, *numbers, **options):
     sent = jobs.send(*numbers)
     jobs.wait_for_pause(count=len(sent))
     jobs.action = lambda message: message.reject("mine")
-    jobs.command("retry", *sent)
+    assert "ciphermq dead redrive" not in jobs.command("retry", *sent).err
     for job in sent:
         jobs.wait_for(job, "rejected")
     until(lambda: jobs.copies() == len(sent))
@@ -396,7 +396,7 @@ def test_a_copy_is_kept_unless_the_broker_shows_the_dead_letter(doubt, jobs, mon
 @in_sqlite
 def test_a_copy_that_is_sent_after_the_rejection_gets_its_receipt(jobs, slow_broker):
     (job,) = reject_after_retry(jobs, 1)
-    jobs.command("retry", "--rejected")
+    assert "ciphermq dead redrive" in jobs.command("retry", "--rejected").err
     jobs.wait_for(job, "rejected")
     until(lambda: jobs.copies() == 1)
     jobs.redeliver()

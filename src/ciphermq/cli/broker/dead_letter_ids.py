@@ -131,6 +131,12 @@ async def _find_copies(client: Client, dead: str, wanted: str, not_found: NotFou
             f"{not_found}. If an Outbox has printed this id, repeat the command with "
             f"--identity {reader}"
         )
+    if not copies and any(row["dead"] and "ids" not in row for row in rows):
+        raise NotFound(
+            f"no dead letter that {client.name!r} can decrypt has the id {message_id}. Others in "
+            f"{dead!r} can't be decrypted, for example because their key is lost: name those by "
+            f"their ids in `ciphermq dead list {shell_words(dead)}`"
+        )
     if not copies and any("ids" in row for row in rows):
         raise NotFound(f"no dead letter with the id {message_id} waits in {dead!r}")
     return [broker_id for broker_id, _ in copies]

@@ -36,7 +36,8 @@ def trace(
     if found is None:
         raise NotFound(
             f"the broker has no record of {message}: it was never published there, it is too old, "
-            "or this identity may not see it"
+            "or this identity may not see it. The broker can't read the id that a service or an "
+            "Outbox has given to a message: ask the sender's `state` method about such an id"
         )
     if batch_of(message) is not None and "message_id" not in found:
         found = _batch(message, found)

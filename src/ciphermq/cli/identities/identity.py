@@ -64,7 +64,8 @@ def add(
     for name, path in paths.items():
         if not volumes.may_fill(path):
             raise UsageError(
-                f"the identity {name!r} already exists in {path}; nothing is overwritten"
+                f"the identity {name!r} already exists in {path}; nothing is overwritten. "
+                "If its key is lost, move that directory aside, and give --replace"
             )
     plan = tokens.plan(module, token, pin_file, key, signing_key, pin_source)
     if len(names) > 1 and (key or signing_key not in {None, "new"}):
