@@ -98,10 +98,10 @@ class QueueAdministration:
         """
         await self._repaired(queue)
         self._arrivals.require(queue)
-        for reader in self._readers.of(queue):
-            # During a requeue, batches are neither in the reader's queue nor ready in RabbitMQ.
-            # They may also go to another reader, so let all requeues end before purging any reader.
-            async with reader.requeuing:
+        # During a requeue, batches are neither in the reader's queue nor ready in RabbitMQ. They
+        # may also go to another reader, so let all requeues end before purging any reader.
+        while busy := [each for each in self._readers.of(queue) if each.requeuing.locked()]:
+            async with busy[0].requeuing:
                 pass
         here = sum(self._broker.purge(reader.key) for reader in self._readers.of(queue))
         async with self._browser.changing(queue):
