@@ -133,9 +133,9 @@ async def _find_copies(client: Client, dead: str, wanted: str, not_found: NotFou
         )
     if not copies and any(row["dead"] and "ids" not in row for row in rows):
         raise NotFound(
-            f"no dead letter that {client.name!r} can decrypt has the id {message_id}. Others in "
-            f"{dead!r} can't be decrypted, for example because their key is lost: name those by "
-            f"their ids in `ciphermq dead list {shell_words(dead)}`"
+            f"no dead letter that {client.name!r} can read has the id {message_id}. Others in "
+            f"{dead!r} can't be read now. If a receiver holds one, try again later. If its key is "
+            f"lost, name it by its id in `ciphermq dead list {shell_words(dead)}`"
         )
     if not copies and any("ids" in row for row in rows):
         raise NotFound(f"no dead letter with the id {message_id} waits in {dead!r}")

@@ -37,7 +37,7 @@ def trace(
         raise NotFound(
             f"the broker has no record of {message}: it was never published there, it is too old, "
             "or this identity may not see it. The broker can't read the id that a service or an "
-            "Outbox has given to a message: ask the sender's `state` method about such an id"
+            "Outbox has given to a message: with receipts, the sender's `state` method knows it"
         )
     if batch_of(message) is not None and "message_id" not in found:
         found = _batch(message, found)
