@@ -1,4 +1,4 @@
-"""Prefetched batches return to RabbitMQ in order, whatever happens while they are requeued."""
+"""A requeue of prefetched batches meets a server's stop, a purge, a pause or a slow disk."""
 
 from __future__ import annotations
 

@@ -742,7 +742,7 @@ class QueueReader:
     async def _nack_in_groups(
         self, tags: list[int], channel: Channel, scan: QueueScan | None
     ) -> None:
-        """Nack `tags`, and wait after each group that more batches follow, including a scan's."""
+        """Nack `tags` in groups. Wait for the last group only if a scan's batches will follow."""
         windows = scan.windows if scan else 0
         pace = RequeuePace(channel, self.name, self._stopped_consumers() + windows)
         if scan or len(tags) > REQUEUE_GROUP:
