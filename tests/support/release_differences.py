@@ -18,31 +18,7 @@ from types import ModuleType
 
 import pytest
 
-INTENDED: dict[str, list[str]] = {
-    "a lasting outage is logged once, because a line for each attempt flooded the log": [
-        "test_only_a_pause_for_the_database_makes_a_service_unready[*]",
-    ],
-    "the internal `MessageHistory.begin` and `end` return a `Finding` with the settlement": [
-        "test_an_outage_in_a_further_copys_call_does_not_pass_for_its_redrive",
-        "test_an_early_delivery_waits_for_the_rest_of_the_pause_and_uses_no_attempt[*]",
-        "test_a_random_pause_is_drawn_once",
-        "test_the_delay_of_a_nack_replaces_the_pause",
-        "test_a_call_that_never_ends_is_followed_by_a_pause_but_its_rejection_is_not",
-        "test_a_wrong_clock_makes_no_pause_longer_than_a_day",
-        "test_a_broker_that_cannot_delay_gets_the_default_pauses_and_one_warning",
-    ],
-    "internal operations on receipts return a `ReceiptEffect`, and no longer a count": [
-        "test_a_receipt_takes_a_few_statements[*]",
-        "test_a_pause_is_capped_at_a_day_and_a_replay_changes_nothing[*]",
-        "test_a_punctual_retry_does_not_end_a_receivers_silence[*]",
-    ],
-    "the test's stand-in for the internal `overdue.review` takes no keyword arguments": [
-        "test_only_overdue_routes_are_reviewed_and_a_new_message_does_not_wait_for_them[*]",
-    ],
-    "`ciphermq dev` stays on loopback in the image, where it used to refuse the image's address": [
-        "test_a_real_deployment_is_refused[options4-*]",
-    ],
-}
+INTENDED: dict[str, list[str]] = {}
 """By reason, the names of tests, with their file if another test has the same name. `*` stands for
 any text. A release empties this list."""
 

@@ -27,6 +27,7 @@ RELEASE_B4 = "1db0860c"
 RELEASE_B5 = "c6398302"
 RELEASE_B6 = "4e128eeb"
 RELEASE_B7 = "ddd70f38"
+RELEASE_2_0 = "7f6ce1cf"
 RELEASES = (
     RELEASED,
     RELEASE_B1,
@@ -36,6 +37,7 @@ RELEASES = (
     RELEASE_B5,
     RELEASE_B6,
     RELEASE_B7,
+    RELEASE_2_0,
 )
 TODAY = Path(__file__).resolve().parents[2] / "src"
 
@@ -125,6 +127,12 @@ def release_b6(tmp_path_factory: pytest.TempPathFactory) -> Path:
 def release_b7(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """2.0.0b7."""
     return source_of(RELEASE_B7, tmp_path_factory)
+
+
+@pytest.fixture(scope="session")
+def release_2_0(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """2.0.0."""
+    return source_of(RELEASE_2_0, tmp_path_factory)
 
 
 @pytest.fixture(scope="session", params=RELEASES)
