@@ -5,6 +5,7 @@ from __future__ import annotations
 import hashlib
 import json
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 from cryptography import x509
@@ -65,11 +66,13 @@ def test_a_message_reads_as_the_page_says(key: dict, message: dict) -> None:
     assert read(bytes.fromhex(message["sealed"]), bytes.fromhex(key["session_key"])) == message
 
 
-def test_the_program_seals_the_same_bytes() -> None:
+def test_the_program_seals_the_same_bytes(monkeypatch: pytest.MonkeyPatch) -> None:
     vector = KEYS[0]
     batch, session_key = (bytes.fromhex(vector[name]) for name in ("key_batch", "session_key"))
     key = amqp_format.DataKey(batch, session_key, VECTORS["now_ms"])
     for message in vector["messages"]:
+        random_part = bytes.fromhex(message["sealed"])[len(key.head) :][:9]
+        monkeypatch.setattr(amqp_format, "os", SimpleNamespace(urandom={9: random_part}.get))
         route = amqp_format.route(message["exchange"].encode(), message["routing_key"].encode())
         body = key.seal(
             message["time_ms"],

@@ -19,6 +19,8 @@ from collections.abc import Callable
 
 import pytest
 
+from ciphermq._common.process.process_mark import ProcessMark
+
 _HANG = 60
 """Seconds after which a child that has not answered counts as hung."""
 
@@ -62,6 +64,14 @@ def fork_without_hooks() -> int:
 def _is_skipped(hook: object) -> bool:
     """Return whether this is a hook of ours, or the one that seeds the module `random` anew."""
     return hook == random.seed or (getattr(hook, "__module__", None) or "").startswith("ciphermq")
+
+
+def fork_like_a_snapshot() -> int:
+    """Fork a child that can't tell itself from its parent, like a machine that was resumed."""
+    child = fork_without_hooks()
+    if child == 0:
+        ProcessMark.is_inherited = lambda _: False
+    return child
 
 
 each_fork = pytest.mark.parametrize(

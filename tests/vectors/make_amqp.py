@@ -54,18 +54,19 @@ def under_one_key(scene: Scene, place: int, *, signed: bool) -> dict[str, Any]:
         route = amqp_format.route(each["exchange"].encode(), each["routing_key"].encode())
         encoded = property_list.encode(each["properties"])
         body = key.seal(NOW_MS + number, route, encoded, each["content"])
+        nonce = body[len(key.head) :][:12]
         if signed:
             signature = scene.alice.signer.sign(amqp_format.signed_bytes(body))
             body = amqp_format.with_signature(body, signature)
         messages.append(
             {
-                "number": number,
+                "number": int.from_bytes(nonce[4:], "big"),
                 "time_ms": NOW_MS + number,
                 "exchange": each["exchange"],
                 "routing_key": each["routing_key"],
                 "properties": encoded.hex(),
                 "content": each["content"].hex(),
-                "id": f"{key.key_id.hex()}{number:016x}",
+                "id": (key.key_id + nonce[4:]).hex(),
                 "sealed": body.hex(),
             }
         )

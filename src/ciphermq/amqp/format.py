@@ -2,8 +2,9 @@
 
 ::
 
-    body  = "CMQA" | u8 version | u8 flags | u32 length | key batch | u32 clock | u64 number
+    body  = "CMQA" | u8 version | u8 flags | u32 length | key batch | nonce
             | ciphertext | signature | u16 length of the signature
+    nonce = 9 random bytes | u24 counter
 
 The *data key* is the symmetric key that encrypts the messages. The *key batch* carries it to the
 receivers, and is an ordinary sealed batch. The data key is derived from the batch's session key and
@@ -16,7 +17,7 @@ This module has no clock and no files: callers give it times and keys.
 from __future__ import annotations
 
 import hashlib
-import secrets
+import os
 import struct
 import threading
 from typing import Final, NamedTuple
@@ -37,8 +38,12 @@ A receiver that has lost its right to read the messages may still have the curre
 decrypt new messages for up to this long.
 """
 
-AMQP_KEY_MESSAGES: Final = 2**24
-"""Maximum messages that are encrypted with one data key (the sender's current AES key)."""
+AMQP_KEY_MESSAGES: Final = 16_000_000
+"""After how many messages a sender replaces its data key (the sender's current AES key).
+
+Threads that have fetched the key just before this limit still use it. So the limit stays well below
+the 2**24 values of the nonce's counter.
+"""
 
 AMQP_KEY_BATCH: Final = 64 * limits.KIB
 """The maximum size of the sealed batch that carries a data key to its receivers.
@@ -64,6 +69,8 @@ _LABEL: Final = b"CipherMQ/2 amqp\0"
 _SIGNATURE_LABEL: Final = b"\x20" * 64 + b"CipherMQ/2 amqp message\0"
 _HEAD: Final = struct.Struct(">4sBBI")
 _NONCE_SIZE: Final = 12
+_COUNTER_SIZE: Final = 3
+_LAST_COUNT: Final = 256**_COUNTER_SIZE - 1
 _TAG_SIZE: Final = 16
 _KEY_ID_SIZE: Final = 16
 
@@ -78,11 +85,6 @@ class MessageKey(NamedTuple):
     cipher: AESGCM
     key_id: bytes
     """The key's id. It is the first part of the id of each message that this key encrypts."""
-
-
-def new_session_key(size: int) -> bytes:
-    """Return a new random secret, from which `derive` makes the key that encrypts messages."""
-    return secrets.token_bytes(size)
 
 
 def derive(key_batch: bytes, session_key: bytes) -> MessageKey:
@@ -105,15 +107,17 @@ class Plain(NamedTuple):
     """The properties in AMQP's encoding."""
     content: bytes
     number: bytes
+    """The last eight bytes of the nonce, with which the message's id ends."""
 
 
 class DataKey:
     """A key that seals many messages. Threads may share it, but a forked child process can't use
     it.
 
-    The nonce consists of a clock value and a message number. Normally the number alone makes it
-    unique. The clock value matters if a virtual machine is started twice from one snapshot, because
-    both copies would then continue with the same message number.
+    Each nonce consists of fresh random bytes from the kernel, and a counter. Within one process,
+    the counter makes nonces and ids unique. But a machine can be resumed several times from one
+    snapshot, and no copy can notice that. The copies then share the key and the counter, so only
+    the random bytes keep their nonces apart.
     """
 
     __slots__ = ("_cipher", "_head", "_lock", "_next", "_owner", "created_ms", "key_id")
@@ -151,13 +155,17 @@ class DataKey:
         exchange and the routing key as two short strings.
         """
         if self._owner.is_inherited():
-            # This key was made before a fork. If parent and child both used it, they could encrypt
-            # two messages with the same nonce, which would reveal both messages.
+            # This key was made before a fork, so parent and child have the same counter. An id has
+            # only 40 random bits. If many workers shared a key, two messages could get the same id,
+            # and a receiver that drops duplicates would lose one of them.
             raise RuntimeError("a key from before the fork can't seal")
         with self._lock:
-            number = self._next
-            self._next = number + 1
-        nonce = (now_ms & 0xFFFFFFFF).to_bytes(4, "big") + number.to_bytes(8, "big")
+            # A caller may hold on to a key that is no longer `usable`. The counter then stays at
+            # its last value, and the random bytes alone keep the nonces apart.
+            count = min(self._next, _LAST_COUNT)
+            self._next += 1
+        # Random bytes that were drawn ahead would be part of a snapshot, so we ask for each nonce.
+        nonce = os.urandom(_NONCE_SIZE - _COUNTER_SIZE) + count.to_bytes(_COUNTER_SIZE, "big")
         plaintext = b"".join(
             (now_ms.to_bytes(8, "big"), route, len(properties).to_bytes(4, "big"), properties,
              content)

@@ -18,12 +18,13 @@ import pytest
 
 import ciphermq
 from ciphermq._common import chance
+from ciphermq.client import replies
 from ciphermq.crypto.keystore import keys
 from ciphermq.protocol import ids
 from ciphermq.protocol.numbering import new_stream
 from ciphermq.protocol.suites import Suite
 from ciphermq.testing import TemporaryBroker
-from support.hookless_fork import in_child
+from support.hookless_fork import fork_like_a_snapshot, in_child
 
 pytestmark = pytest.mark.extended
 
@@ -84,10 +85,14 @@ def test_rows_under_an_inherited_key_have_different_nonces(broker, tmp_path):
 
 INHERITED_CLIENT = """
 import asyncio
+import contextlib
+import os
 import ciphermq
 from support.hookless_fork import {fork} as fork, in_child
 
 loop = asyncio.new_event_loop()
+parent = os.getpid()
+results = []
 
 async def connect():
     client = await ciphermq.connect(identity="alice")
@@ -97,10 +102,16 @@ async def send():
     await sender.send("text")
     tls = client._context.connection.current.transport._tls
     local_port = tls._transport.get_extra_info("sockname")[1]
-    return local_port, sender.route.stream.stream, client.requests._next_number()
+    return local_port, sender.route.stream.stream, await reply_queue()
+
+async def reply_queue():
+    if os.getpid() != parent or results:  # the parent makes no request before it forks
+        with contextlib.suppress(ciphermq.errors.WaitTimeout):
+            await client.request("bob", "text", timeout=0.1)
+    return client.requests.queue
 
 client, sender = loop.run_until_complete(connect())
-results = [loop.run_until_complete(send())]
+results.append(loop.run_until_complete(send()))
 results += [in_child(lambda: loop.run_until_complete(send()), fork) for _ in range(2)]
 results.append(loop.run_until_complete(send()))
 print(*(len(set(column)) for column in zip(*results)), client.connections)
@@ -117,5 +128,20 @@ def test_children_that_go_on_with_their_parents_client_have_their_own_tls_and_nu
         text=True,
         timeout=120,
     )
-    # Three connections, three streams and four request numbers. The parent has never reconnected.
+    # The three processes have their own connections, streams and reply queues, and there was no
+    # reply queue before the forks. The parent has never reconnected.
     assert ended.stdout == "3 3 4 1\n", ended.stderr
+
+
+def test_the_copies_of_a_snapshot_give_their_requests_different_numbers():
+    queue = ids.reply_queue("alice", "0" * 24)
+
+    def numbers():
+        return [replies._new_number(queue, transient=bool(each % 2)) for each in range(100)]
+
+    drawn = numbers() + in_child(numbers, fork_like_a_snapshot)
+    drawn += in_child(numbers, fork_like_a_snapshot)
+    assert len(set(drawn)) == 300
+    # A responder refuses a number of another form, and takes a leading 0 for a transient request.
+    forms = [replies._NUMBER.fullmatch(each)[2].startswith("0") for each in drawn]
+    assert forms == [False, True] * 150
