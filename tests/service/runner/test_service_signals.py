@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import signal
 import socket
+import time
 
 import pytest
 
@@ -94,3 +95,34 @@ def test_forked_children_have_the_former_handlers(command, tmp_path, broker, sho
         assert "ends: {-15}" in program.wait_for("ends:")
         program.process.terminate()
         assert program.process.wait() == 0
+
+
+WAITING_JOB = """
+import asyncio, os, time
+import ciphermq
+service = ciphermq.Service("billing", database="billing.db")
+
+@service.handler(senders="shop", timeout=600, transaction=False)
+def mail(order: dict):
+    print("the job has begun", flush=True)
+    while not os.path.exists("finish"):
+        time.sleep(0.01)
+    print("the job has finished", flush=True)
+
+if __name__ == "__main__":
+    asyncio.run(service.run())
+"""
+
+
+@pytest.mark.parametrize("command", ["ciphermq run app", "app"])
+def test_a_forwarded_signal_lets_the_running_job_finish(command, tmp_path, broker, shop):
+    """A platform signals the worker, and so does the wrapper that has started the worker."""
+    place(shop, 1)
+    with started(broker, tmp_path, WAITING_JOB, command) as program:
+        program.wait_for("the job has begun")
+        for _ in range(3):
+            program.process.terminate()
+            time.sleep(0.02)
+        (tmp_path / "finish").touch()
+        assert program.process.wait(120) == 0
+        assert "the job has finished" in program.log

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import os
 import signal
 import threading
+import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from typing import Any, Final
@@ -14,6 +16,13 @@ SAME_REQUEST: Final = 0.1
 """Signals that arrive within this many seconds of each other count as one request to stop. The
 ``timeout`` command sends a process two signals, and uvloop reports a signal twice if it comes right
 after another.
+"""
+
+_SAME_REQUEST_TO_A_WORKER: Final = 1.0
+"""`SAME_REQUEST` for a service or a relay, whose running jobs a second request would cut off.
+
+A platform signals every process of a container, and a wrapper such as ``uv run`` forwards its own
+signal too. A container that has used up its share of the CPU can forward that signal late.
 """
 
 _Handler = Callable[..., object]
@@ -26,9 +35,31 @@ Each one maps to the handlers that it replaced, by signal number.
 _forking = threading.local()
 
 
+class StopRequests:
+    """Counts the requests to stop a process. Signals in quick succession are one request."""
+
+    def __init__(self, window: float = SAME_REQUEST) -> None:
+        self.count = 0
+        self._window = window
+        self._latest = -math.inf
+
+    @property
+    def age(self) -> float:
+        """The seconds since the latest request, or infinity before the first."""
+        return time.monotonic() - self._latest
+
+    def add_signal(self) -> bool:
+        """Note that a signal has arrived, and return whether that signal is a new request."""
+        if self.age <= self._window:
+            return False
+        self._latest = time.monotonic()
+        self.count += 1
+        return True
+
+
 @contextmanager
 def stopping_on_signals(stop: Callable[[], object]) -> Iterator[None]:
-    """Call `stop` at the first SIGTERM or SIGINT. A second signal goes to the previous handler.
+    """Call `stop` at the first SIGTERM or SIGINT. A second request goes to the previous handler.
 
     Outside of the main thread this does nothing.
     """
@@ -37,13 +68,26 @@ def stopping_on_signals(stop: Callable[[], object]) -> Iterator[None]:
     # handler was installed by a program that embeds Python, and we couldn't restore that handler
     # later.
     former = {number: each for number, each in former.items() if each not in (None, signal.SIG_IGN)}
+    requests = StopRequests(_SAME_REQUEST_TO_A_WORKER)
 
-    def handle(*_: object) -> None:
+    def handle(number: int, frame: Any) -> None:
+        if not requests.add_signal():
+            return
+        if requests.count == 1:
+            stop()
+            return
         _restore(handle, former)
-        stop()
+        if callable(previous := former[signal.Signals(number)]):
+            previous(number, frame)
+        else:
+            signal.raise_signal(number)
 
     with _replacing(former, handle):
         yield
+        # An idle worker can stop before the forwarded copy of its signal has arrived. That copy
+        # would then kill the program during its own clean-up, so we wait a moment for the copy.
+        if requests.count == 1 and (rest := SAME_REQUEST - requests.age) > 0:
+            time.sleep(rest)
 
 
 @contextmanager
