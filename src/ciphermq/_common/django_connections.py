@@ -14,7 +14,11 @@ from contextlib import contextmanager, suppress
 from importlib import import_module
 from typing import Any, TypeVar
 
+from ciphermq._common.telemetry import get_logger
+
 T = TypeVar("T")
+
+_log = get_logger("client")
 
 
 def is_used() -> bool:
@@ -32,11 +36,24 @@ def as_in_request() -> Iterator[None]:
     try:
         yield
     finally:
-        _each_except(callers, _close_if_old)
+        _each_except(callers, _discard_or_close_if_old)
 
 
-async def as_in_async_request(call: Awaitable[T]) -> T:
-    """Await `call`, with a separate thread for its ORM queries, as Django's ASGI handler does."""
+async def as_in_async_request(
+    call: Awaitable[T], on_rollback: Callable[[], object] = lambda: None
+) -> T:
+    """Await `call`, with a separate thread for its ORM queries, as Django's ASGI handler does.
+
+    If `call` leaves an `atomic` block open in that thread, the block is rolled back, and
+    `on_rollback` is called.
+    """
+
+    def clean_up() -> None:
+        for connection in inside_atomic():
+            discard(connection)
+            on_rollback()
+        close_all()
+
     asgiref = import_module("asgiref.sync")
     async with asgiref.ThreadSensitiveContext() as context:
         try:
@@ -45,18 +62,54 @@ async def as_in_async_request(call: Awaitable[T]) -> T:
             # asgiref starts its thread only when the call first runs synchronous code, such as an
             # ORM query. If there is no such thread, there are no connections to close.
             if context in asgiref.SyncToAsync.context_to_thread_executor:
-                await asgiref.sync_to_async(close_all)()
+                await asgiref.sync_to_async(clean_up)()
 
 
 def close_all() -> None:
     """Close the connections of a thread that is about to end, except those in an atomic block."""
-    _each_except([it for it in of_this_thread() if it.in_atomic_block], lambda it: it.close())
+    _each_except(inside_atomic(), lambda it: it.close())
+
+
+def inside_atomic() -> list[Any]:
+    """Return this thread's connections that are inside an `atomic` block."""
+    return [each for each in of_this_thread() if each.in_atomic_block]
+
+
+def discard(connection: Any) -> None:
+    """Roll back and close a connection that a handler has left inside `atomic`, for example in a
+    suspended generator. Django connects again at the next query.
+    """
+    _log.warning(
+        "a handler has left an `atomic` block open, so its connection is rolled back and closed",
+        database=connection.alias,
+        remedy="don't `yield` inside `atomic`: put the block around the loop over the generator",
+    )
+    # If a connection is closed inside `atomic`, Django refuses to reconnect until the block has
+    # ended, which may never happen. So we first make Django forget the block.
+    connection.in_atomic_block = False
+    connection.closed_in_transaction = False
+    connection.needs_rollback = False
+    connection.atomic_blocks = []
+    connection.savepoint_ids = []
+    # On SQLite, closing alone would keep the write lock for as long as a cursor is alive.
+    with suppress(Exception):  # the connection may be closed or broken
+        connection.rollback()
+    with suppress(Exception):
+        connection.close()
+        if connection.connection is not None:  # Django never closes a database in memory
+            connection.set_autocommit(connection.settings_dict["AUTOCOMMIT"])
 
 
 def _has_transaction(connection: Any) -> bool:
     return connection.in_atomic_block or (
         connection.connection is not None and not connection.autocommit
     )
+
+
+def _discard_or_close_if_old(connection: Any) -> None:
+    if connection.in_atomic_block:
+        discard(connection)
+    _close_if_old(connection)
 
 
 def _close_if_old(connection: Any) -> None:

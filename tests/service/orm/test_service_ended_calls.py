@@ -23,7 +23,8 @@ from sqlalchemy.exc import OperationalError, PendingRollbackError
 from sqlalchemy.orm import sessionmaker
 
 from ciphermq import Requeue, Service
-from ciphermq.service.calls import leaked_locks
+from ciphermq.client.receiving.calls.deadline import CallDeadline
+from ciphermq.service import runner
 from ciphermq.service.orm import call_locks
 from support.queues.services import count_of
 from support.sql.databases import django_connection
@@ -124,8 +125,10 @@ def handle(service, broker, *payloads):
     broker.wait_until_idle(allow_errors=True)
 
 
-def new_call():
-    return SimpleNamespace(handler_timeout=60.0, has_succeeded=False)
+def run_as_call(work):
+    """Run `work` as a handler's call, and return whether a transaction of it was rolled back."""
+    call = SimpleNamespace(handler_timeout=60.0, deadline=CallDeadline(0.0))
+    return call_locks.run(call, work, is_locked=lambda: False)
 
 
 def end_call(ending, message):
@@ -263,8 +266,7 @@ def test_a_session_that_a_handler_passes_on_can_commit_and_a_dropped_one_causes_
     assert run(file, "SELECT number FROM copies") == [1]
 
 
-@pytest.mark.parametrize("returns_late", [False, True])
-def test_a_session_may_be_committed_until_the_handlers_timeout(file, monkeypatch, returns_late):
+def test_a_session_may_be_committed_until_the_handlers_timeout(file, monkeypatch):
     """Release 2.0.0b7 waited for such a commit, so a slow thread must not lose its writes."""
     with closing(Sessions(file)) as stack, stack.connect() as db:
         Service("billing", database=stack.database)
@@ -277,11 +279,7 @@ def test_a_session_may_be_committed_until_the_handlers_timeout(file, monkeypatch
 
         source = SimpleNamespace(monotonic=lambda: seconds[0], sleep=sleep)
         monkeypatch.setattr(call_locks, "clock", SimpleNamespace(source=source))
-        with call_locks.releasing_locks(call := new_call()):
-            stack.execute(db, "INSERT INTO copies VALUES (1)")
-            call.timed_out = returns_late
-            call.has_succeeded = True
-    assert call.has_succeeded
+        assert not run_as_call(lambda: stack.execute(db, "INSERT INTO copies VALUES (1)"))
     assert run(file, "SELECT number FROM copies") == [1]
 
 
@@ -310,7 +308,7 @@ def test_a_lock_in_a_handlers_variables_ends_with_its_call(
     holder, ending, stack, service, file, broker, monkeypatch
 ):
     """The service doesn't know these objects, and only the handler's variables refer to them."""
-    monkeypatch.setattr(leaked_locks, "_STALL", 0.2)
+    monkeypatch.setattr(runner, "_HUNG_POLL", 0.1)
     locked = threading.Event()
 
     def own_connection(job: dict, message):
@@ -359,10 +357,13 @@ def test_a_kept_connection_that_has_only_read_since_its_write_stays_usable(endin
     event.listen(engine, "begin", lambda connection: connection.exec_driver_sql("BEGIN"))
     Service("billing", database=engine)
     with engine.connect() as kept:
-        with call_locks.releasing_locks(new_call()):
+
+        def write_and_read():
             kept.execute(text("INSERT INTO copies VALUES (1)"))
             getattr(kept, ending)()
             kept.execute(text(QUERY)).all()
+
+        assert not run_as_call(write_and_read)
         assert kept.scalar(text(QUERY)) == 0
     engine.dispose()
 
@@ -387,15 +388,15 @@ def test_a_result_stays_whole_after_a_return_and_raises_after_a_failure(stack, s
 def test_a_commit_that_fails_behind_a_reader_leaves_no_lock_in_the_pool(file):
     with closing(Sessions(file, connect_args={"timeout": 0})) as stack:
         Service("billing", database=stack.database)
-        with (
-            closing(sqlite3.connect(file)) as reader,
-            closing(reader.execute(QUERY)),
-            call_locks.releasing_locks(new_call()),
-            stack.connect() as db,
-        ):
-            stack.execute(db, "INSERT INTO copies VALUES (1)")
-            with pytest.raises(OperationalError, match="locked"):
-                db.commit()
+
+        def fail_to_commit():
+            with stack.connect() as db:
+                stack.execute(db, "INSERT INTO copies VALUES (1)")
+                with pytest.raises(OperationalError, match="locked"):
+                    db.commit()
+
+        with closing(sqlite3.connect(file)) as reader, closing(reader.execute(QUERY)):
+            run_as_call(fail_to_commit)
         assert_unlocked(file)
         assert run(file, "SELECT number FROM copies") == [0]
 

@@ -142,5 +142,5 @@ def test_a_failed_call_leaves_a_restored_file_alone(file, broker):
     (backup := file.with_name("backup")).write_bytes(restored)
     with database.inbox():  # creates the Inbox's tables, which stay in the log
         backup.rename(file)
-        database.free_locks_of(ValueError("the handler has failed"))
+        assert not database.is_locked()
     assert file.read_bytes() == restored

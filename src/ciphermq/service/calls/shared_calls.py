@@ -31,6 +31,7 @@ from ciphermq.service.calls.sharing_watch import SharingWatch
 from ciphermq.service.database import CannotShare, SharedTransaction
 from ciphermq.service.failure_policy import RollBack
 from ciphermq.service.handlers import ReturnsCoroutine
+from ciphermq.service.orm import call_locks
 
 _log = get_logger("client")
 
@@ -43,17 +44,23 @@ class SharedTransactionCaller(HandlerCaller):
     def call(self, source: CallSource, call: HandlerCall) -> Settlement:
         if not isinstance(call, SharedCall):
             return super().call(source, call)
-        with (
-            CallSlot(self.admission, call),
-            self._noting_outcome(call) as handled,
-            self._database.shared_transaction(source.inbox, call) as transaction,
-        ):
-            for message in self._messages(call, transaction, handled, is_async=False):
-                copy_context().run(self._call_member, transaction, message)
+        with CallSlot(self.admission, call), self._noting_outcome(call) as handled:
+            call_locks.run(
+                call,
+                lambda: self._run_shared(source, call, handled),
+                lambda: bool(handled) and self._database.is_locked(),
+            )
         for message in handled:
             call.deadline.restart()  # each message's replies have a timeout of their own
             message.send_replies(settlements.ACK)
         return settlements.ACK
+
+    def _run_shared(
+        self, source: CallSource, call: SharedCall, handled: list[HandlerMessage]
+    ) -> None:
+        with self._database.shared_transaction(source.inbox, call) as transaction:
+            for message in self._messages(call, transaction, handled, is_async=False):
+                copy_context().run(self._call_member, transaction, message)
 
     async def call_async(self, source: CallSource, call: HandlerCall) -> Settlement:
         if not isinstance(call, SharedCall):

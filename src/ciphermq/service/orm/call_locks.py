@@ -1,26 +1,32 @@
-"""Releases the SQLite locks that a handler's call has left on an ORM's connections.
+"""Releases the locks that a handler's call has left behind. `run` is the scope of every such call.
 
-A query with unread rows holds a read lock even after its transaction has ended, and a session that
-was never closed can hold the write lock. Python frees those objects late, because an exception's
-traceback or a reference cycle keeps them alive. Until then, the application's writes would fail,
-and so would the service's own record of the call.
+On SQLite, a query with unread rows holds a read lock even after its transaction has ended, and a
+session that was never closed can hold the write lock. On any database, a generator that is
+suspended inside Django's `atomic` keeps a transaction open. Python frees those objects late,
+because an exception's traceback or a reference cycle keeps them alive. Until then, the
+application's writes would fail, and so would the service's own record of the call.
 """
 
 from __future__ import annotations
 
 import gc
 import threading
-from collections.abc import Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from typing import Any, Final, Protocol
 from weakref import WeakKeyDictionary, WeakSet
 
-from ciphermq._common import clock
-from ciphermq._common.telemetry import get_logger
+from ciphermq._common import clock, django_connections
+from ciphermq._common.telemetry import get_logger, local_variables
 from ciphermq.client.receiving.calls.call import HandlerCall
 
 _POLL_INTERVAL: Final = 0.01
+
+_COLLECTIONS: Final = 3
+"""How often one stall makes us collect garbage. `gc.collect` does nothing while another thread
+collects.
+"""
 
 _log = get_logger("client")
 
@@ -38,36 +44,42 @@ class Query(Protocol):
 class _CallLocks:
     """The objects by which one call may hold a lock."""
 
-    def __init__(self) -> None:
+    def __init__(self, call: HandlerCall, is_locked: Callable[[], bool]) -> None:
+        self._call = call
+        self._is_locked = is_locked
         self.thread = threading.get_ident()
         self.queries: WeakKeyDictionary[Query, None] = WeakKeyDictionary()
         """The call's queries. Unlike a `WeakSet`, this can be listed while another thread adds."""
         self.writers: WeakSet[Any] = WeakSet()
         """The SQLAlchemy connections on which the call's own thread has uncommitted writes."""
+        self.has_rolled_back = False
+        """Whether we have rolled back a transaction that the call had left open."""
 
-    def release(self, call: HandlerCall, *, has_failed: bool) -> None:
-        self._end_queries(has_failed=has_failed)
-        if not self._has_write_lock():
-            return
-        _log.warning(
-            "a handler has left a transaction open, which holds SQLite's write lock: it is rolled "
-            "back, unless another thread commits it within the handler's timeout",
-            remedy="open each session in a `with` block, and commit before the handler returns",
-        )
-        if not has_failed:
-            self._wait_for_commit(call.handler_timeout)
-        for connection in (uncommitted := list(filter(_is_writing, self.writers))):
-            connection.connection.driver_connection.rollback()
-            # The application may still have the session. If it went on, it would commit only the
-            # second half of its transaction. An invalidated connection raises an error instead.
-            connection.invalidate()
-        if uncommitted and call.has_succeeded:
-            # The job's writes are undone. If its message counted as done, they would be lost.
-            call.has_succeeded = False
-            raise TimeoutError(
-                "the handler has left a transaction open, and nobody has committed it within "
-                f"{call.handler_timeout:g} s: commit before the handler returns"
-            )
+    def release_after_failure(self, error: BaseException) -> None:
+        self._end_queries(has_failed=True)
+        self._warn_of_writers()
+        self._roll_back_writers()
+        inside_atomic = django_connections.inside_atomic()
+        # The service keeps the error until it has recorded the failure. The error's traceback keeps
+        # the handler's variables, and so any lock on a connection that we don't know. A generator
+        # among those variables must end now too, or it would end a later call's `atomic` block.
+        with self._call.deadline.paused():
+            if inside_atomic or self._is_locked():
+                local_variables.remove_from(error)
+                gc.collect()  # sessions, results and tasks are in reference cycles
+        self._discard(inside_atomic)
+
+    def release_after_return(self) -> None:
+        self._end_queries(has_failed=False)
+        self._warn_of_writers()
+        inside_atomic = django_connections.inside_atomic()
+        if inside_atomic or self._has_write_lock():
+            # Nobody can commit a session that the handler has just dropped. Only a reference cycle
+            # keeps that session alive, and SQLAlchemy rolls it back when it is freed.
+            gc.collect()
+        self._discard(inside_atomic)
+        self._wait_for_commit()
+        self._roll_back_writers()
 
     def _end_queries(self, *, has_failed: bool) -> None:
         for reference in self.queries.keyrefs():
@@ -81,36 +93,114 @@ class _CallLocks:
     def _has_write_lock(self) -> bool:
         return any(map(_is_writing, self.writers))
 
-    def _wait_for_commit(self, timeout: float) -> None:
+    def _warn_of_writers(self) -> None:
+        if self._has_write_lock():
+            _log.warning(
+                "a handler has left a transaction open, which holds SQLite's write lock: it is "
+                "rolled back, unless another thread commits it within the handler's timeout",
+                remedy="open each session in a `with` block, and commit before the handler returns",
+            )
+
+    def _wait_for_commit(self) -> None:
         """Give another thread time to commit, because the message is about to count as done."""
-        # Nobody can commit a session that the handler has just dropped. Only a reference cycle
-        # keeps that session alive, and SQLAlchemy rolls it back when it is freed.
-        gc.collect()
         # The wait has a deadline of its own, because a job that returns after its timeout still
         # counts as done.
-        end = clock.source.monotonic() + timeout
+        end = clock.source.monotonic() + self._call.handler_timeout
         while self._has_write_lock() and clock.source.monotonic() < end:
             clock.source.sleep(_POLL_INTERVAL)
+
+    def _roll_back_writers(self) -> None:
+        for connection in list(filter(_is_writing, self.writers)):
+            connection.connection.driver_connection.rollback()
+            # The application may still have the session. If it went on, it would commit only the
+            # second half of its transaction. An invalidated connection raises an error instead.
+            connection.invalidate()
+            self.has_rolled_back = True
+
+    def _discard(self, inside_atomic: list[Any]) -> None:
+        for connection in inside_atomic:
+            django_connections.discard(connection)
+            self.has_rolled_back = True
 
 
 _current: ContextVar[_CallLocks | None] = ContextVar("ciphermq_call_locks", default=None)
 
 
-@contextmanager
-def releasing_locks(call: HandlerCall) -> Iterator[None]:
-    """Wrap a handler's call. Afterwards, end its queries and roll back its open transactions.
+def run(call: HandlerCall, work: Callable[[], object], is_locked: Callable[[], bool]) -> bool:
+    """Run `work`, which calls a handler. Then end the call's queries, and roll back the
+    transactions that it has left open. An error of `work` is raised after that.
 
-    Raises `TimeoutError` if that undoes the writes of a job that would otherwise count as done.
+    Return whether a transaction was rolled back although `work` has returned. The caller decides
+    what that means for the message. `is_locked` is called after an error, and returns whether
+    something still holds a lock on the service's SQLite file.
     """
-    locks = _CallLocks()
+    # This is not a context manager, because `__exit__` gets the traceback as an argument, and so
+    # would keep the variables that we must free.
+    locks = _CallLocks(call, is_locked)
+    call.has_handler_ended = False  # a call that has got no connection is repeated
     token = _current.set(locks)
-    has_failed = True
+    try:
+        try:
+            work()
+        finally:
+            _current.reset(token)
+    except BaseException as error:
+        locks.release_after_failure(error)
+        raise
+    else:
+        locks.release_after_return()
+    finally:
+        call.has_handler_ended = True
+    return locks.has_rolled_back
+
+
+class LeakCollector:
+    """Collects garbage if the ends of a handler's calls can't be recorded in SQLite.
+
+    A job may write on a connection that we don't know, and return without a commit. That connection
+    is in a reference cycle, so it keeps the write lock until Python collects garbage, which a
+    waiting worker hardly ever does. `run` doesn't look for such a lock, because that would slow
+    down every job.
+    """
+
+    def __init__(self) -> None:
+        self._unrecorded: set[HandlerCall] = set()
+        self._stalled_checks = 0
+
+    def check(self, working_calls: Iterable[HandlerCall]) -> None:
+        """Collect garbage if calls have waited for their records since the previous check, and none
+        has been recorded. The calls' own threads wait inside SQLite, so another thread must check.
+        """
+        unrecorded = {call for call in working_calls if call.has_handler_ended}
+        is_stalled = bool(self._unrecorded) and self._unrecorded <= unrecorded
+        self._unrecorded = unrecorded
+        self._stalled_checks = self._stalled_checks + 1 if is_stalled else 0
+        if 0 < self._stalled_checks <= _COLLECTIONS:
+            gc.collect()
+
+
+@contextmanager
+def releasing_locks(call: HandlerCall) -> Iterator[None]:  # TEMPORARY
+    """Wrap a job's call, until `ClaimedCaller` uses `run`."""
+    locks = _CallLocks(call, bool)
+    token = _current.set(locks)
     try:
         yield
-        has_failed = False
+    except BaseException as error:
+        locks.release_after_failure(error)
+        raise
     finally:
         _current.reset(token)
-        locks.release(call, has_failed=has_failed)
+    locks.release_after_return()
+    if locks.has_rolled_back:
+        call.has_succeeded = False
+        raise TimeoutError("the handler has left a transaction open")
+
+
+def note_rollback() -> None:
+    """Note that another thread has rolled back a transaction that the call had left open."""
+    if (locks := _current.get()) is not None:
+        locks.has_rolled_back = True
 
 
 def note_query(query: Query) -> None:
