@@ -286,7 +286,7 @@ def zmq_server(made: Deployment, first: RevocationList) -> ssl.SSLContext:
 def test_a_zeromq_context_merges_a_new_crl(made: Deployment, zmq_server, case: Case) -> None:
     crl_file.write(made.server_dir / files.CRL, [case.second])
     zmq_server.look()
-    case.check(zmq_server._crls)
+    case.check(zmq_server.crls())
 
 
 @pytest.mark.needs("zmq")

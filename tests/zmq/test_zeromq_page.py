@@ -185,7 +185,7 @@ def _connect_in(page: Path) -> str:
 
 
 def test_the_pages_renewal_disconnects_a_revoked_client(machine: Machine, tmp_path: Path) -> None:
-    """Bob is revoked while connected. The service then renews its context and ends his session."""
+    """Bob is revoked while connected. The service then ends his session."""
     own = Machine(tmp_path)  # the others want Bob
     shutil.copytree(machine.directory, tmp_path, dirs_exist_ok=True)
     home = tmp_path / "bank"
@@ -198,7 +198,6 @@ def test_the_pages_renewal_disconnects_a_revoked_client(machine: Machine, tmp_pa
         dealer.send(b"balance")
         peer, _ = router.recv(timeout=SOON)
         own.commands("Renew and revoke without a restart")
-        router.renew(server_context(**files))
         (ending,) = blocks("python", "Renew and revoke without a restart")
         exec(compile(ending, str(PAGE), "exec"), {"router": router})
         assert not peer.alive

@@ -9,13 +9,15 @@ could still connect after its certificate was revoked.
 from __future__ import annotations
 
 import ssl
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
 from weakref import WeakKeyDictionary
 
 from cryptography import x509
 
+from ciphermq._common.telemetry.local_variables import holds_secrets
 from ciphermq.crypto import fips
 from ciphermq.crypto.keystore import formats
 from ciphermq.crypto.pki import names, pem
@@ -28,10 +30,36 @@ _TLS_1_2_CIPHERS: Final = "ECDHE+AESGCM:ECDHE+CHACHA20"
 """The ciphers for TLS 1.2. Like all ciphers of TLS 1.3, they have forward secrecy and AEAD."""
 
 
-_issuers: Final[WeakKeyDictionary[ssl.SSLContext, tuple[Path, Path]]] = WeakKeyDictionary()
-"""For each server context, the file with its trusted CAs and the file with its own chain."""
+_issuers: Final[WeakKeyDictionary[ssl.SSLContext, tuple[Path, list[x509.Certificate]]]] = (
+    WeakKeyDictionary()
+)
+"""For each server context, the file with its trusted CAs, and the CAs in the chain that it has
+loaded. The chain's file may have been replaced since by one that the context has refused.
+"""
 
 
+@dataclass(frozen=True)
+class OwnFiles:
+    """Where to find the certificate and the key that a context presents, also after a renewal."""
+
+    certificate: Callable[[], Path]
+    """Returns the certificate's file. A read-only identity stores a renewal in another file."""
+    key: Path
+    password: str | None = field(repr=False)
+    """The password that decrypts `key`."""
+
+    @holds_secrets
+    def load(self, context: ssl.SSLContext, certificate: Path) -> None:
+        """Load `certificate` and the key into `context`, without ever asking for a password.
+
+        Raises as `server_context` does, and may then leave `context` without a usable key.
+        """
+        _load_own(context, certificate, self.key, self.password)
+        if context in _issuers:
+            _issuers[context] = (_issuers[context][0], _own_authorities(certificate))
+
+
+@holds_secrets
 def server_context(
     *,
     certificate: Path,
@@ -58,12 +86,13 @@ def server_context(
     _load_own(context, certificate, key, passphrase)
     context.verify_mode = ssl.CERT_OPTIONAL if anonymous else ssl.CERT_REQUIRED
     context.num_tickets = 0
-    _issuers[context] = (authority, certificate)
+    _issuers[context] = (authority, _own_authorities(certificate))
     if tls_1_2:
         _allow_1_2(context)
     return context
 
 
+@holds_secrets
 def client_context(
     *,
     certificate: Path | None,
@@ -97,11 +126,18 @@ def check_issuer(context: ssl.SSLContext, certificate: bytes) -> None:
     accepts certificates from every department's CA. One department could then give its client the
     name of another department's client.
     """
-    files = _issuers.get(context)
-    if files is None:
+    if context not in _issuers:
         return  # the application made this context, so its files are unknown
-    trusted = [one for path in files for one in _authorities(path)]
-    names.check_issued_by(names.load(certificate), trusted)
+    authority, own = _issuers[context]
+    names.check_issued_by(names.load(certificate), [*_authorities(authority), *own])
+
+
+def _own_authorities(certificate: Path) -> list[x509.Certificate]:
+    # OpenSSL has accepted the chain, so a server starts even if `cryptography` can't parse it.
+    try:
+        return _authorities(certificate)
+    except IdentityError:
+        return []
 
 
 def _authorities(path: Path) -> list[x509.Certificate]:

@@ -12,16 +12,18 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from cryptography import x509
-from cryptography.x509.oid import ExtendedKeyUsageOID
 
 from ciphermq._common import clock
 from ciphermq._common.telemetry import get_logger
+from ciphermq._common.telemetry.local_variables import holds_secrets
 from ciphermq.client.identity import files
 from ciphermq.crypto.pki import dates, keyfile, names, pem
 from ciphermq.errors import PassphraseError, UsageError
 from ciphermq.transport import tls
-from ciphermq.zmq.crl_reload import follow_crls
+from ciphermq.zmq.certificate_reload import OwnCertificate, Role
+from ciphermq.zmq.crl_reload import CrlFiles
 from ciphermq.zmq.protocol.blocks import ALPN
+from ciphermq.zmq.reloading import follow_files
 
 if TYPE_CHECKING:
     from ciphermq.client.identity.identity import Identity
@@ -34,6 +36,7 @@ _ENCRYPTED: Final = b"ENCRYPTED"
 _log = get_logger("zmq")
 
 
+@holds_secrets
 def server_context(
     *,
     certificate: PathLike,
@@ -46,8 +49,9 @@ def server_context(
 ) -> ssl.SSLContext:
     """Make the TLS context of a `TlsRouter`. All files are PEM.
 
-    A warning is logged for a certificate or CRL that has expired or soon will, and for a
-    certificate that is not a server's.
+    The context loads a renewed certificate and its key from the same files, for new sessions. If
+    the new files are unusable, the old ones stay in use. A warning is logged for such files, for a
+    certificate or CRL that has expired or soon will, and for a certificate that is not a server's.
 
     Args:
         certificate: The server's certificate chain, leaf first.
@@ -67,21 +71,23 @@ def server_context(
         IdentityError: A file is unusable, or the passphrase is wrong. The message names the file.
     """
     certificate, key = Path(certificate), Path(key)
+    password = _password(key, passphrase)
+    own = _own(certificate, key, password or passphrase, Path(authority), "server")
     context = tls.server_context(
         certificate=certificate,
         key=key,
         authority=Path(authority),
         revocations=_path(revocations),
-        passphrase=_password(key, passphrase),
+        passphrase=password,
         protocols=(ALPN,),
         anonymous=anonymous,
         tls_1_2=tls_1_2,
     )
-    _warn_of_certificate(certificate, ExtendedKeyUsageOID.SERVER_AUTH, "server")
-    _follow_crl(context, _path(revocations), Path(authority))
+    _follow(context, own, _path(revocations), Path(authority))
     return context
 
 
+@holds_secrets
 def client_context(
     *,
     identity: Identity | PathLike | None = None,
@@ -95,9 +101,9 @@ def client_context(
     """Make the TLS context of a `TlsDealer` or `TlsReq`, from an identity or from PEM files.
 
     The context verifies the server's CA and name. If it has a CRL, it also refuses a revoked
-    server. A warning is logged for a certificate or CRL that has expired or soon will. Checking an
-    identity's passphrase takes about half a second, so asyncio code should call this function in a
-    thread.
+    server. The context loads a renewed certificate as `server_context` describes. A warning is
+    logged for a certificate or CRL that has expired or soon will. Checking an identity's passphrase
+    takes about half a second, so asyncio code should call this function in a thread.
 
     Args:
         identity: An `Identity`, its directory or its name. It brings its own certificate, key, CA
@@ -130,18 +136,21 @@ def client_context(
         raise UsageError("the client has no CA to trust: give an identity or an authority")
     if (certificate is None) is not (key is None):
         raise UsageError("give a certificate and its key together, or neither")
+    password = None
+    own = None
+    if certificate is not None and key is not None:
+        password = _password(Path(key), passphrase)
+        own = _own(Path(certificate), Path(key), password or passphrase, Path(authority), "client")
     context = tls.client_context(
         certificate=_path(certificate),
         key=_path(key),
         authority=Path(authority),
         revocations=_path(revocations),
-        passphrase=None if key is None else _password(Path(key), passphrase),
+        passphrase=password,
         protocols=(ALPN,),
         tls_1_2=tls_1_2,
     )
-    if certificate is not None:
-        _warn_of_certificate(Path(certificate), ExtendedKeyUsageOID.CLIENT_AUTH, "client")
-    _follow_crl(context, _path(revocations), Path(authority))
+    _follow(context, own, _path(revocations), Path(authority))
     return context
 
 
@@ -158,12 +167,38 @@ def _of_identity(
         identity = load_identity(identity, passphrase)
     elif passphrase is not None:
         raise UsageError("this identity is open already: it needs no passphrase")
+    authority = identity.path / files.CA_CERTIFICATES
+    own = OwnCertificate(identity.tls_files(), authority, "client")
     context = identity.ssl_context(protocols=(ALPN,), tls_1_2=tls_1_2)
     for sentence in identity.warnings(clock.now_ms()):
         _log.warning(sentence, directory=str(identity.path))
-    crls, authority = identity.path / files.CRL, identity.path / files.CA_CERTIFICATES
-    follow_crls(context, crls, authority, identity.state / POSTDATED_CRL)
+    own.warn_of_expiry(is_logged=True)
+    # Another program with the same read-only identity stores the CRLs that it has fetched from a
+    # broker in the state directory.
+    stored = [identity.state / POSTDATED_CRL]
+    if identity.directory.mounted:
+        stored.append(identity.state / files.CRL)
+    follow_files(context, own, CrlFiles(identity.path / files.CRL, authority, stored))
     return context
+
+
+def _own(
+    certificate: Path, key: Path, password: str | None, authority: Path, role: Role
+) -> OwnCertificate:
+    # The paths are made absolute, because the program may change its working directory later.
+    absolute = certificate.absolute()
+    return OwnCertificate(tls.OwnFiles(lambda: absolute, key.absolute(), password), authority, role)
+
+
+def _follow(
+    context: ssl.SSLContext, own: OwnCertificate | None, crl: Path | None, authority: Path
+) -> None:
+    """Warn of the faults in the files that `context` has loaded, and make it load newer files."""
+    if own is not None:
+        own.warn_of_role()
+    if crl is not None:
+        _warn_of_crl(crl)
+    follow_files(context, own, None if crl is None else CrlFiles(crl.absolute(), authority))
 
 
 def _path(path: PathLike | None) -> Path | None:
@@ -195,38 +230,13 @@ def _password(key: Path, passphrase: str | None) -> str | None:
     return None if password is None else password.decode()
 
 
-# --- warnings -----------------------------------------------------------------------------------
-
-
-def _warn_of_certificate(path: Path, usage: x509.ObjectIdentifier, whose: str) -> None:
-    # OpenSSL has accepted the certificate, so don't fail if `cryptography` can't parse it.
-    with suppress(*names.UNREADABLE):
-        certificate = x509.load_pem_x509_certificate(path.read_bytes())
-        _warn(dates.certificate_warning(certificate, f"the certificate in {path}", clock.now_ms()))
-        with suppress(x509.ExtensionNotFound):
-            usages = certificate.extensions.get_extension_for_class(x509.ExtendedKeyUsage).value
-            if usage not in usages:
-                _warn(
-                    f"the certificate in {path} is not for a {whose} (its extended key usage), so "
-                    "the other side will refuse it"
-                )
-
-
-def _follow_crl(context: ssl.SSLContext, path: Path | None, authority: Path) -> None:
-    """Warn if the CRL in `path` expires soon, and make `context` load newer CRLs from that file."""
-    if path is None:
-        return
+def _warn_of_crl(path: Path) -> None:
+    # OpenSSL has accepted the file, so don't fail if `cryptography` can't parse it.
     with suppress(*names.UNREADABLE):
         for der in pem.blocks("X509 CRL", path.read_bytes()):
             crl = x509.load_der_x509_crl(der)
             if (end := crl.next_update_utc) is not None:
                 what, end_ms = f"the CRL in {path}", dates.to_ms(end)
                 notice_ms = dates.crl_notice_ms(dates.to_ms(crl.last_update_utc), end_ms)
-                said = dates.ending(what, end_ms, notice_ms, clock.now_ms())
-                _warn(said and f"{said}: with an expired one no client can connect")
-    follow_crls(context, path, authority)
-
-
-def _warn(sentence: str | None) -> None:
-    if sentence is not None:
-        _log.warning(sentence)
+                if said := dates.ending(what, end_ms, notice_ms, clock.now_ms()):
+                    _log.warning(f"{said}: with an expired one no client can connect")

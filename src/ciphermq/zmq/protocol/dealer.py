@@ -133,7 +133,7 @@ class DealerMachine:
         """Consecutive failed handshakes."""
         self._attempts_since: float | None = None
         """When the current series of handshake attempts began."""
-        self._context = context
+        self.context = context
         self._kind = kind
         self._is_req = kind is not PacketKind.DATA
         """Whether this is a REQ, which alternates requests and answers. It is cached because every
@@ -294,7 +294,7 @@ class DealerMachine:
     def renew(self, context: ssl.SSLContext) -> None:
         """Use `context` for new sessions. Raises `UsageError` if it is not a client's."""
         check_context(context, self._server_name)
-        self._context = context
+        self.context = context
 
     def greet(self) -> None:
         """Begin a DEALER's session now, so that the server knows the client and can send first."""
@@ -501,7 +501,7 @@ class DealerMachine:
             self._attempts_since = now
         token = b"" if self._kind is PacketKind.BARE else self._new_token()
         session = TlsSession(
-            TlsPump(self._context, server_name=self._server_name),
+            TlsPump(self.context, server_name=self._server_name),
             self._kind,
             token,
             role=Role.CLIENT,

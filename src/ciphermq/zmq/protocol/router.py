@@ -190,7 +190,7 @@ class RouterMachine:
         """The number of unacknowledged messages in sessions that have failed. Sessions that their
         client closed gracefully don't count, because such a client wants no further messages.
         """
-        self._context = context
+        self.context = context
         self._identify = identify
         self._bare = bare
         self._on_end = on_end
@@ -271,7 +271,7 @@ class RouterMachine:
     def renew(self, context: ssl.SSLContext) -> None:
         """Use `context` for new sessions. Raises `UsageError` if it is not a server's."""
         check_context(context)
-        self._context = context
+        self.context = context
 
     def end(self, peer: Peer, reason: str) -> None:
         """End `peer`'s session gracefully, unless it has ended. Queued messages are not sent.
@@ -480,7 +480,7 @@ class RouterMachine:
             self._drop(next(iter(self._handshakes.values())))
             self.refused += 1
         session = TlsSession(
-            TlsPump(self._context),
+            TlsPump(self.context),
             head.kind,
             head.token,
             role=Role.SERVER,

@@ -449,7 +449,7 @@ class TlsDealer(DealerSessions, _LoopSocket):
         """Use another TLS context for new sessions. The current session goes on.
 
         Args:
-            tls: A context with a renewed certificate, for example.
+            tls: A context that trusts another CA, for example.
 
         Raises:
             UsageError: `tls` is not a client's context.
@@ -645,7 +645,7 @@ class TlsRouter(RouterSessions, _LoopSocket):
         """Use another TLS context for new sessions. Current sessions go on until `end`.
 
         Args:
-            tls: A context with a renewed certificate, for example.
+            tls: A context that trusts another CA, for example.
 
         Raises:
             UsageError: `tls` is not a server's context.

@@ -399,7 +399,7 @@ class TlsDealer(DealerSessions, BlockingSocket):
         """Use another TLS context for new sessions. The current session goes on.
 
         Args:
-            tls: A context with a renewed certificate, for example.
+            tls: A context that trusts another CA, for example.
 
         Raises:
             UsageError: `tls` is not a client's context.
@@ -640,7 +640,7 @@ class TlsRouter(RouterSessions, BlockingSocket):
         """Use another TLS context for new sessions. Current sessions go on until `end`.
 
         Args:
-            tls: A context with a renewed certificate, for example.
+            tls: A context that trusts another CA, for example.
 
         Raises:
             UsageError: `tls` is not a server's context.

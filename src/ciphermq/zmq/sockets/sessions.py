@@ -60,11 +60,6 @@ class ClientNames:
         """`tls` is the server's context, which may be replaced later."""
         self.tls = tls
 
-    def look(self) -> None:
-        """Let the TLS context check its CRL file for changes, if it is a context that does so."""
-        if (look := getattr(self.tls, "look_if_due", None)) is not None:
-            look()
-
     def __call__(self, certificate: bytes) -> str:
         check_issuer(self.tls, certificate)
         return client_id_of(certificate)
@@ -122,7 +117,7 @@ class RouterSessions:
         )
 
     def _io(self, sock: zmq.Socket[bytes]) -> RouterIO:
-        return RouterIO(sock, self._machine, self._client_names.look)
+        return RouterIO(sock, self._machine)
 
     @property
     def sessions(self) -> int:

@@ -25,6 +25,7 @@ from ciphermq.zmq.protocol import limits as zmq_limits
 from ciphermq.zmq.protocol.dealer import DealerMachine
 from ciphermq.zmq.protocol.packet import TOKEN_SIZE, Buffer
 from ciphermq.zmq.protocol.router import Peer, RouterMachine
+from ciphermq.zmq.reloading import look_if_due
 from ciphermq.zmq.sockets.cpu_yield import CpuYield
 from ciphermq.zmq.sockets.failover import ServerAddresses
 
@@ -441,6 +442,7 @@ class DealerIO(_SocketIO):
                     return
 
     def tick(self) -> None:
+        look_if_due(self.machine.context)
         for frames in self.machine.tick(time.monotonic()):
             # If earlier messages are waiting for room in ZeroMQ's queue, this one must not overtake
             # them, so drop it. A later `tick` produces such a message again.
@@ -471,13 +473,9 @@ class RouterIO(_SocketIO):
 
     machine: RouterMachine
 
-    def __init__(
-        self, sock: zmq.Socket[bytes], machine: RouterMachine, look: Callable[[], None]
-    ) -> None:
-        """`look` is called at each `tick`, so that the TLS context can check for a newer CRL."""
+    def __init__(self, sock: zmq.Socket[bytes], machine: RouterMachine) -> None:
         self.sock = sock
         self.machine = machine
-        self._look = look
         self._cpu_yield = CpuYield()
 
     def stuck(self) -> bool:
@@ -525,7 +523,7 @@ class RouterIO(_SocketIO):
                 machine.unreachable(peer)
 
     def tick(self) -> None:
-        self._look()
+        look_if_due(self.machine.context)
         self.machine.tick(time.monotonic())
 
     def end_sessions(self) -> None:
