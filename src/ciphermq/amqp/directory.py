@@ -133,7 +133,12 @@ class Directory:
         try:
             if self._source.renew_own_record(self.identity):
                 _log.info("renewed the exported key record", name=name)
-        except (CipherMQError, OSError) as error:
+        except CipherMQError as error:
+            # The error names its own remedy, which may be to export from another machine.
+            self._export_outage.warning(
+                "the exported key record can't be renewed here", name=name, reason=str(error)
+            )
+        except OSError as error:
             self._export_outage.warning(
                 "the exported key record can't be renewed here",
                 name=name,

@@ -155,8 +155,8 @@ class ExpiryWatch:
             return f"run `ciphermq groups renew`{export} as {owner!r}"
         if self._exported:
             return (
-                f"run `{_export_command(name)}` (after `identity renew`, if its certificate "
-                "expires too)"
+                f"on its machine, run `{_export_command(name)}` (after `identity renew`, if "
+                "that is due)"
             )
         return f"have {name!r} connect (after `identity renew`, if its certificate expires too)"
 
@@ -169,7 +169,7 @@ class ExpiryWatch:
             "files here"
         )
         if self._exported:
-            remedy += f"; if it receives messages, also run `{_export_command(name)}`"
+            remedy += f"; if it receives messages, also run `{_export_command(name)}` here"
         title = f"the certificate of {name!r}"
         return Expiry("certificate", name, title, end_ms, notice_ms, remedy)
 

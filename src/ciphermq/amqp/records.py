@@ -18,12 +18,13 @@ import urllib.parse
 import urllib.request
 from collections.abc import Awaitable, Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
+from contextlib import ExitStack, closing, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, Protocol, TypeVar
 
 from ciphermq._common import disk, limits
-from ciphermq._common.clock import now_ms
+from ciphermq._common.telemetry import get_logger
+from ciphermq.amqp.record_choice import choose_group_record, choose_key_record
 from ciphermq.client.connecting import connect
 from ciphermq.client.connection import broker_crls
 from ciphermq.client.identity import sealing_keys
@@ -34,15 +35,14 @@ from ciphermq.crypto.pki.crl import RevocationList
 from ciphermq.errors import (
     CipherMQError,
     ConnectFailed,
+    IdentityError,
     KeyRecordMalformed,
     NotFound,
     RevocationListStale,
     StoreError,
     UnknownReceiver,
-    UntrustedSender,
     UsageError,
 )
-from ciphermq.protocol import keyrecord
 from ciphermq.protocol.cmq2 import frames
 
 if TYPE_CHECKING:
@@ -62,6 +62,8 @@ releases would use them in place of the valid CRL.
 _MAX_CRL_FILE: Final = 4 * limits.MAX_CRL
 """Maximum size of ``crl.pem``, which is text and may contain the CRLs of several CAs."""
 _LABELS: Final = ("CIPHERMQ KEY RECORD", "CIPHERMQ GROUP RECORD")
+
+_log = get_logger("amqp")
 
 
 class RecordSource(Protocol):
@@ -112,26 +114,11 @@ class FolderRecords:
     def renew_own_record(self, identity: Identity) -> bool:
         """Replace the identity's record in the folder by its newest one; return whether it did.
 
-        Nothing is written if the folder has no record of this identity yet. Raises `CipherMQError`
-        if the record can't be signed, and `OSError` if the folder can't be written.
+        Nothing is written if the folder has no record of this identity yet. Raises as
+        `choose_key_record` does, and `OSError` if the folder can't be written.
         """
         path = self._folder / f"{identity.name}.pem"
-        if not path.exists():
-            return False
-        record = identity.key_record(now_ms())
-        # Check whether the record is already current before taking the lock, because an identity in
-        # a read-only directory can't take the lock.
-        if record == self.record(identity.name):
-            return False
-        # Several workers of a proxy may renew the record at the same time. Without the lock, an
-        # earlier version could overwrite a later one, and senders would refuse the earlier version
-        # as a rollback.
-        with sealing_keys.locked(identity.keys.directory):
-            if not _supersedes(record, self.record(identity.name), identity):
-                return False
-            _check_same_ca(identity, path)
-            disk.write_file(path, armour(_LABELS[0], record), mode=disk.PUBLIC, replace=True)
-        return True
+        return path.exists() and _export_key_record(identity, path)
 
     def _read(self, path: Path, max_size: int = limits.MAX_GROUP_FILE) -> bytes | None:
         try:
@@ -219,60 +206,74 @@ class BrokerRecords:
 def export_records(identity: Identity, folder: Path) -> list[Path]:
     """Write the identity's key record, group records and CRLs into a folder for `FolderRecords`.
 
-    Returns the written files. Raises `UsageError` if the folder contains a client with the same
-    name from another CA.
+    Returns the files that were written or were up to date. A newer record in the folder is kept.
+    Raises as `choose_key_record` does, after the CRLs have been written.
     """
-    _check_same_ca(identity, folder / f"{identity.name}.pem")
-    found = {f"{identity.name}.pem": armour(_LABELS[0], identity.key_record(now_ms()))}
+    # The CRLs come first: a revocation must reach the folder even if the key record is refused, and
+    # the folder's CRL may revoke the certificate of the record that is there.
+    folder.mkdir(parents=True, exist_ok=True)
+    crl_files = _export_crls(identity, folder)
+    written = [folder / f"{identity.name}.pem"]
+    _export_key_record(identity, written[0])
     for group in identity.groups.names():
-        if (record := identity.groups.read(group)) is not None:
-            found[f"{group}.pem"] = armour(_LABELS[1], record)
-    if crls := [*_crls_of_others(identity, folder / CRL_FILE), *identity.crl_ders]:
-        found[CRL_FILE] = b"".join(pem.block("X509 CRL", der) for der in crls)
+        if (record := identity.groups.read(group)) is None:
+            continue
+        path = folder / f"{group}.pem"
+        if choose_group_record(identity, record, _exported(path)) == record:
+            _write(path, armour(_LABELS[1], record))
+            written.append(path)
+        else:
+            _log.warning(
+                "a group's record is kept, because it is newer than this identity's",
+                file=str(path),
+                remedy="export from the copy of the identity that has last changed the group",
+            )
+    return [*written, *crl_files]
+
+
+def _export_crls(identity: Identity, folder: Path) -> list[Path]:
+    """Write the identity's CRLs beside those of other CAs, and return the written files."""
+    current = [*_crls_of_others(identity, folder / CRL_FILE), *identity.crl_ders]
     postdated = _crls_of_others(identity, folder / _POSTDATED_FILE)
     postdated += [each.der for crl in identity.verifier.revocation_lists for each in crl.set_aside]
-    if postdated:
-        found[_POSTDATED_FILE] = b"".join(pem.block("X509 CRL", der) for der in postdated)
     written = []
-    for name, text in found.items():
-        path = folder / name
-        path.parent.mkdir(parents=True, exist_ok=True)
-        disk.write_file(path, text, mode=disk.PUBLIC, replace=True)
-        written.append(path)
+    for name, crls in ((CRL_FILE, current), (_POSTDATED_FILE, postdated)):
+        if crls:
+            _write(folder / name, b"".join(pem.block("X509 CRL", der) for der in crls))
+            written.append(folder / name)
     return written
 
 
-def _supersedes(record: bytes, exported: bytes, identity: Identity) -> bool:
-    """Return whether the identity's `record` should replace the `exported` one.
+def _export_key_record(identity: Identity, path: Path) -> bool:
+    """Put the record that `choose_key_record` selects into `path`; return whether it is new."""
+    while True:
+        exported = _exported(path)
+        chosen = choose_key_record(identity, exported, path)
+        if chosen == exported:
+            return False
+        # Several workers of a proxy may renew the record at the same time. Without the lock, an
+        # earlier version could overwrite a later one, and senders would refuse the earlier version
+        # as a rollback. The choice can't be made under the lock, because signing takes that lock.
+        with closing(ExitStack()) as lock:
+            # An identity that can't take its lock can't sign a new record either.
+            with suppress(IdentityError):
+                lock.enter_context(sealing_keys.locked(identity.keys.directory))
+            if _exported(path) == exported:
+                _write(path, armour(_LABELS[0], chosen))
+                return True
 
-    Another machine may have a copy of the identity with a later certificate or a newer key. That
-    machine's record must stay, or senders would return to a key that may have been replaced after a
-    theft.
-    """
-    new, old = keyrecord.parse(record).record, keyrecord.parse(exported).record
-    if new.version <= old.version or new.not_after_ms < old.not_after_ms:
-        return False
-    return old.key_id in identity.keyring or old.not_after_ms < now_ms()
 
-
-def _check_same_ca(identity: Identity, path: Path) -> None:
-    if not path.exists():
-        return
-    now = now_ms()
+def _exported(path: Path) -> bytes | None:
+    """Return the record in the file `path`, or None if the file is missing or damaged."""
     try:
-        signed = keyrecord.parse(_decoded(path.read_bytes(), str(path)))
-        identity.verifier.check_signer(signed.chain, now, now)
-    except UntrustedSender as error:
-        # `UntrustedSender` itself means that another CA issued the record's certificate, so the
-        # record belongs to another client. A subclass means that our own CA issued the certificate,
-        # but that it has expired, is revoked or may not sign. Such a record may be replaced.
-        if type(error) is UntrustedSender:
-            raise UsageError(
-                f"{path} belongs to a client called {identity.name!r} that another CA has "
-                "certified: use another folder, or remove that file"
-            ) from error
-    except CipherMQError:
-        pass  # the old record is damaged, or can't be checked without a current CRL, so replace it
+        return _decoded(path.read_bytes(), str(path))
+    except (FileNotFoundError, KeyRecordMalformed):
+        return None
+
+
+def _write(path: Path, text: bytes) -> None:
+    path.parent.mkdir(exist_ok=True)
+    disk.write_file(path, text, mode=disk.PUBLIC, replace=True)
 
 
 def _crls_of_others(identity: Identity, path: Path) -> list[bytes]:

@@ -7,6 +7,7 @@ These files hold the current key, the former keys, and the current key's signed 
     sealing/keys.json       the current key's id, the last record's version, and the time until
                             which senders may use each key
     sealing/record.pem      the newest key record, signed
+    sealing/deleted.txt     the ids of the keys that were deleted here, one in each line
     sealing/seeds.json      with a schedule: see `ciphermq.client.identity.scheduled_keys`
 
 All processes of an identity share these files under one lock. ``keys.json`` is written to disk
@@ -26,6 +27,7 @@ import msgspec
 
 from ciphermq._common import disk, limits
 from ciphermq._common.decoding import UNDECODABLE
+from ciphermq._common.telemetry.local_variables import holds_secrets
 from ciphermq.crypto import key_records
 from ciphermq.crypto.keystore import keys, passphrase
 from ciphermq.crypto.keystore.armour import armour, strip_armour
@@ -51,6 +53,7 @@ STATE: Final = "keys.json"
 RECORD: Final = "record.pem"
 SEEDS: Final = "seeds.json"
 KEY_SUFFIX: Final = ".key"
+_DELETED: Final = "deleted.txt"
 _LOCK: Final = ".lock"
 _RECORD_LABEL: Final = "CIPHERMQ KEY RECORD"
 _FORMAT: Final = 1
@@ -79,6 +82,7 @@ class SealingKeysState(msgspec.Struct, forbid_unknown_fields=True):
 class SealingKeys:
     """An identity's private keys for decrypting messages, loaded from `directory`."""
 
+    @holds_secrets
     def __init__(
         self,
         directory: Path,
@@ -105,6 +109,7 @@ class SealingKeys:
         self._load()
 
     @classmethod
+    @holds_secrets
     def create(cls, directory: Path, suite: Suite, secret: bytes | None) -> SealingKeys:
         """Make the directory with one key of `suite`."""
         disk.make_private_directory(directory)
@@ -153,6 +158,26 @@ class SealingKeys:
         """
         self.reload()
         return key_id in self.keyring
+
+    def has_had(self, key_id: bytes) -> bool:
+        """Return whether this copy of the identity has the key, or has lost or deleted it."""
+        name = key_id.hex()
+        return key_id in self.keyring or name in self._state().ends_ms or name in self._deleted()
+
+    def _deleted(self) -> list[str]:
+        try:
+            return (self.directory / _DELETED).read_text(errors="replace").split()
+        except FileNotFoundError:
+            return []
+
+    def _note_deleted(self, key_ids: Collection[str]) -> None:
+        """Remember the ids of keys that are about to be deleted. The caller holds the lock.
+
+        An exported record may still name one of these keys. An export replaces that record only if
+        it can tell that the key was ours, and not another copy's new key.
+        """
+        text = "".join(f"{each}\n" for each in dict.fromkeys([*self._deleted(), *key_ids]))
+        disk.write_file(self.directory / _DELETED, text.encode(), replace=True)
 
     def last_record(self) -> bytes | None:
         """Return the newest key record that this identity has signed, or None if there is none."""
@@ -217,6 +242,7 @@ class SealingKeys:
                 # file, which counts as a lost key, or a file with no entry, which is never deleted.
                 state.ends_ms |= dict.fromkeys(gone, 0)
                 write_state(self.directory, state)
+                self._note_deleted(gone)
             for key_id in gone:
                 (self.directory / f"{key_id}{KEY_SUFFIX}").unlink(missing_ok=True)
                 del state.ends_ms[key_id]
@@ -320,6 +346,7 @@ class SealingKeys:
                 added.append(opener.key_id)
         return added
 
+    @holds_secrets
     def _read(self, path: Path) -> Opener:
         data = disk.read_private(path, limit=limits.MAX_KEY_FILE)
         if not is_elsewhere(data):
@@ -424,12 +451,14 @@ def read_record(directory: Path, mounted: Mapping[str, Path] | None = None) -> b
         raise IdentityError(f"{path}: {error}; remove it, and a new one is made") from error
 
 
+@holds_secrets
 def _write_new_key(directory: Path, suite: Suite, secret: bytes | None) -> FileOpener:
     opener = FileOpener(suite, keys.generate(suite))
     write_key(directory, opener, secret)
     return opener
 
 
+@holds_secrets
 def write_key(directory: Path, key: FileOpener, secret: bytes | None) -> None:
     """Write the file of `key`. Raises `FileExistsError`."""
     # The secret is 256 random bits, so stretching it would only slow down each start.
