@@ -189,6 +189,7 @@ async def set_client(proxy: ControlledProxy, call: ParsedCommand) -> None:
 
     By default, a virtual host that has encryption rules can be used only from the proxy's own
     machine. ADD also admits clients on other machines, if their certificate has this common name.
+    A certificate that the CRL of the proxy's identity revokes is refused, and its sessions end.
     """
     allowed = "ADD" in call.keywords
     if not allowed:

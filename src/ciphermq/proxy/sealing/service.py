@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import ipaddress
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
+
+from cryptography import x509
 
 from ciphermq._common.clock import now_ms
 from ciphermq._common.process.threads import in_thread
@@ -16,6 +18,7 @@ from ciphermq.proxy.amqp import methods
 from ciphermq.proxy.amqp.tuning import Tune
 from ciphermq.proxy.messages import SealingExpiry
 from ciphermq.proxy.model import Listener, SealingSettings
+from ciphermq.proxy.sealing.client_certificates import ClientCertificates
 from ciphermq.proxy.sealing.connection import SealedConnection
 from ciphermq.proxy.sealing.endpoint import SealingEndpoint
 from ciphermq.proxy.sealing.rules import VhostRules
@@ -44,6 +47,7 @@ class SealingService:
         self.settings = settings
         self.rules: dict[str, VhostRules] = {}
         self.directory: Directory | None = None
+        self.certificates: ClientCertificates | None = None
         self._error: CipherMQError | None = None
         self._outage = OutageLog(_log, "the identity is reloaded again")
         self.warned: set[str] = set() if former is None else former.warned
@@ -54,6 +58,7 @@ class SealingService:
         source = settings.identity, settings.keys
         if former is not None and source == (former.settings.identity, former.settings.keys):
             self.directory = former.directory
+            self.certificates = former.certificates
         try:
             self._use(self.directory or self._open_directory(), former)
         except CipherMQError as error:
@@ -68,6 +73,7 @@ class SealingService:
     def _use(self, directory: Directory, former: SealingService | None = None) -> None:
         settings = self.settings
         self.directory, self._error = directory, None
+        self.certificates = self.certificates or ClientCertificates(directory.identity)
         for vhost in settings.vhosts:
             own = settings.of(vhost)
             if former is not None and vhost in former.rules and own == former.settings.of(vhost):
@@ -77,24 +83,30 @@ class SealingService:
                     vhost, own.publish, own.consume, directory, own.open_headers, strict=own.strict
                 )
 
-    async def refresh(self) -> None:
+    async def refresh(self, on_crls: Callable[[], None] = lambda: None) -> None:
         """Bring the proxy's identity up to date, or load it if that has failed before.
 
         This reloads renewed certificates, CRLs and group records, renews the identity's own key
-        record, and warns of anything that expires soon.
+        record, and warns of anything that expires soon. `on_crls` is called as soon as the CRLs are
+        up to date, because fetching the records can take long.
         """
         if not self.settings.identity:
             return
         try:
-            if self.directory is None:
-                self._use(await in_thread(self._open_directory))
+            if (directory := self.directory) is None:
+                directory = await in_thread(self._open_directory)
+                self._use(directory)
                 _log.info("messages can be sealed now")
-            else:
-                await in_thread(self.directory.refresh)
+            await in_thread(directory.refresh)
         except CipherMQError as error:
             self._outage.warning("the identity can't be reloaded", reason=str(error))
         else:
             self._outage.end()
+        # A CRL that can't be stored raises an error, but its revocations count nevertheless.
+        finally:
+            if self.certificates is not None:
+                self.certificates.crls_fetched.set()
+                on_crls()
         if self.directory is not None:
             await in_thread(self.directory.refresh_groups)
             await in_thread(self.directory.check_expiry, self._record_names(self.directory))
@@ -153,6 +165,38 @@ class SealingService:
                 f"ACCESS_REFUSED - the messages of '{vhost}' are sealed and opened here: connect "
                 "from this machine, or with a certificate that SEAL CLIENT names",
             )
+
+    async def check_certificate(
+        self, vhost: str, certificate: x509.Certificate, name: str | None
+    ) -> None:
+        """Raise `SessionRefused` if the certificate of a connecting client is revoked.
+
+        `name` is the certificate's common name.
+        """
+        if (certificates := self.certificates) is None:
+            return  # without an identity, `check` admits nobody to a virtual host with rules
+        if self.covers(vhost):
+            # The identity's own CRL may be older than the CRL among the keys. A thief who keeps
+            # reconnecting must not get in between the proxy's start and its first look at the keys.
+            await certificates.crls_fetched.wait()
+        if (refusal := self.refusal_of(vhost, certificate)) is not None:
+            _log.warning("a certificate is refused", name=name, vhost=vhost, reason=str(refusal))
+            raise refusal
+        if name is not None and name in self.settings.clients.get(vhost, ()):
+            certificates.warn_if_irrevocable(certificate, name)
+
+    def refusal_of(self, vhost: str, certificate: x509.Certificate) -> SessionRefused | None:
+        """Return why a client's certificate may not be used in `vhost` now, or None if it may."""
+        if self.certificates is None:
+            return None
+        try:
+            revocation = self.certificates.revocation(certificate)
+        except CipherMQError as error:
+            reason = f"INTERNAL_ERROR - the certificate can't be checked: {error}"
+            return SessionRefused(methods.INTERNAL_ERROR, reason) if self.covers(vhost) else None
+        if revocation is None:
+            return None
+        return SessionRefused(methods.ACCESS_REFUSED, f"ACCESS_REFUSED - {revocation}", "denied")
 
     def note_unsealed(self, vhost: str) -> None:
         """Warn that a session in `vhost` is not encrypted, once for each virtual host.

@@ -16,7 +16,7 @@ import asyncio
 import socket
 import ssl
 from collections.abc import Callable
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from ciphermq._common.limits import KIB, MIB
 from ciphermq._common.telemetry import get_logger
@@ -40,6 +40,9 @@ from ciphermq.proxy.session.endpoint import BUFFER, VIEW, WAITING, Endpoint
 from ciphermq.proxy.session.greeting import Greeting, read_start
 from ciphermq.proxy.session.proxy_header import ClientAddress, HeaderReader
 from ciphermq.proxy.session.tls import TlsContexts
+
+if TYPE_CHECKING:
+    from cryptography import x509
 
 _log = get_logger("proxy.session")
 
@@ -106,8 +109,9 @@ class ClientHandshake:
     __slots__ = (
         "_answers", "_connection", "_contexts", "_counted", "_deadline", "_greeting", "_handshake",
         "_listener", "_on_end", "_on_open", "_task", "_timeouts", "agreed",
-        "bytes_received", "bytes_sent", "certificate_name", "connection_name", "frames",
-        "methods_sent", "offered", "open", "reads", "source", "start_ok", "tune_ok", "vhost",
+        "bytes_received", "bytes_sent", "certificate", "certificate_name", "connection_name",
+        "frames", "methods_sent", "offered", "open", "reads", "source", "start_ok", "tune_ok",
+        "vhost",
     )  # fmt: skip
 
     def __init__(
@@ -131,6 +135,8 @@ class ClientHandshake:
         """
         self.source: ClientAddress | None = None
         """The client's address from a PROXY header."""
+        self.certificate: x509.Certificate | None = None
+        """The client's certificate, if TLS has verified one."""
         self.certificate_name: str | None = None
         self.start_ok: StartOk
         self.tune_ok = b""
@@ -208,7 +214,7 @@ class ClientHandshake:
                 self.source = await self._read_proxy_header()
             if self._listener.secure:
                 await self._connection.start_tls(self._contexts.for_clients)
-                self.certificate_name = _common_name(self._connection.sock)
+                self.certificate, self.certificate_name = _certificate(self._connection.sock)
         except ConfigError as error:
             _log.error("TLS for clients doesn't work", port=self._listener.port, reason=str(error))
             self._on_end(ConfigError("it uses a TLS port, where TLS isn't set up"))
@@ -388,19 +394,19 @@ class ClientHandshake:
         self._connection.write(data)
 
 
-def _common_name(sock: socket.socket) -> str | None:
-    """Return the common name in the client's verified certificate, or None if there is none."""
+def _certificate(sock: socket.socket) -> tuple[x509.Certificate | None, str | None]:
+    """Return the client's verified certificate and its common name. Either may be missing."""
     der = sock.getpeercert(True) if isinstance(sock, ssl.SSLSocket) else None
     if not der:
-        return None
+        return None, None
     # Imported here, because cryptography takes 9 MB in each worker, and is needed only for clients
     # with certificates.
     from cryptography import x509
     from cryptography.x509.oid import NameOID
 
     try:
-        subject = x509.load_der_x509_certificate(der).subject
+        certificate = x509.load_der_x509_certificate(der)
+        names = certificate.subject.get_attributes_for_oid(NameOID.COMMON_NAME)
     except ValueError:  # OpenSSL accepts some certificates that this library doesn't
-        return None
-    names = subject.get_attributes_for_oid(NameOID.COMMON_NAME)
-    return str(names[-1].value) if names else None
+        return None, None
+    return certificate, str(names[-1].value) if names else None

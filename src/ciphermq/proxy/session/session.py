@@ -23,7 +23,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from enum import Enum
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from msgspec.structs import replace
 
@@ -46,6 +46,9 @@ from ciphermq.proxy.session.proxy_header import ClientAddress
 from ciphermq.proxy.session.tls import TlsContexts
 from ciphermq.proxy.session.tunnel import PumpCounts, Tunnel
 from ciphermq.proxy.stats.counts import Ending
+
+if TYPE_CHECKING:
+    from cryptography import x509
 
 _log = get_logger("proxy.session")
 
@@ -92,8 +95,8 @@ class ProxySession:
     __slots__ = (
         "__weakref__", "_client", "_context", "_deadline", "_handshake", "_heartbeat",
         "_heartbeat_timer", "_how", "_listener", "_loop", "_paused", "_paused_client", "_task",
-        "_tunnel", "address", "backend", "broker_address", "certificate_name", "connection_name",
-        "counted", "id", "phase", "proxy_address", "user", "vhost", "waits",
+        "_tunnel", "address", "backend", "broker_address", "certificate", "certificate_name",
+        "connection_name", "counted", "id", "phase", "proxy_address", "user", "vhost", "waits",
     )  # fmt: skip
 
     def __init__(
@@ -114,6 +117,8 @@ class ProxySession:
         """The virtual host and client name under which the statistics count this session. None
         until the session is admitted.
         """
+        self.certificate: x509.Certificate | None = None
+        """The client's verified certificate, which a sealing proxy checks against each new CRL."""
         self.certificate_name: str | None = None
         self.user = ""
         """The user that the broker accepted, if the client's SASL mechanism shows it."""
@@ -319,6 +324,13 @@ class ProxySession:
         """Close both connections at once."""
         self._end("graceful")
 
+    def expel(self) -> None:
+        """Close both connections at once, because the client has lost the right to its session.
+
+        The client gets no Close, which would have to wait behind messages that it may not read.
+        """
+        self._end("denied")
+
     # --- opening ------------------------------------------------------------------------------
 
     def start(self) -> None:
@@ -332,6 +344,7 @@ class ProxySession:
         self.phase = _ADMISSION
         self.vhost = client.vhost
         self.connection_name = client.connection_name
+        self.certificate = client.certificate
         self.certificate_name = client.certificate_name
         if client.source is not None:
             self.address = client.source[:2]
@@ -378,6 +391,8 @@ class ProxySession:
         sealing = context.admission.sealing
         if sealing is not None:
             sealing.check(self.vhost, self._client, self._listener, client.certificate_name)
+            if self.certificate is not None:
+                await sealing.check_certificate(self.vhost, self.certificate, self.certificate_name)
         admission = await context.admission.admit(request, self.id, self._held)
         self.counted = self.vhost, admission.client_name or request.client
 
