@@ -16,6 +16,7 @@ from support.user.terminals import Terminals
 pytestmark = pytest.mark.extended
 
 SQLALCHEMY_JOBS, FASTAPI_ROUTE = programs("services/jobs", heading="With SQLAlchemy and FastAPI")
+(REMINDERS,) = programs("services/jobs", heading="Move or cancel a reminder")
 (DJANGO_JOBS,) = programs("services/jobs", heading="With Django")
 
 MAIL = """
@@ -31,6 +32,7 @@ def send(address, idempotency_key):
 
 SQLALCHEMY_MODELS = """
 import os
+from datetime import datetime
 from sqlalchemy import create_engine
 from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column, sessionmaker
 
@@ -48,7 +50,23 @@ class Order(Base):
     __tablename__ = "shop_order"
     mail_status: Mapped[str]
 
+class Appointment(Base):
+    __tablename__ = "shop_appointment"
+    starts_at: Mapped[datetime | None]
+    reminder_id: Mapped[str | None]
+
 Base.metadata.create_all(engine)
+"""
+
+BOOKING = """
+from datetime import UTC, datetime, timedelta
+from shop.jobs import move_appointment
+from shop.models import Appointment, SessionLocal
+
+with SessionLocal.begin() as db:
+    db.add(Appointment(id=1, email="grace"))
+move_appointment(1, datetime.now(UTC) + timedelta(days=500))
+move_appointment(1, datetime.now(UTC) + timedelta(days=1, seconds=1))
 """
 
 FASTAPI_REQUEST = """
@@ -147,6 +165,16 @@ def test_the_pages_jobs_run_with_sqlalchemy_and_fastapi(
 
     worker = terminals.start("ciphermq run shop.jobs", DATABASE_URL=url)
     check_jobs(terminals, worker, place_order, rows)
+
+
+def test_the_pages_worker_mails_a_moved_reminder(terminals: Terminals) -> None:
+    terminals.save("shop/models.py", SQLALCHEMY_MODELS)
+    terminals.save("shop/jobs.py", SQLALCHEMY_JOBS + REMINDERS)
+    terminals.save("mail-server-answers", "")
+    worker = terminals.start("ciphermq run shop.jobs", DATABASE_URL="sqlite:///shop.db")
+    worker.shows("the service is ready")
+    terminals.run(BOOKING, DATABASE_URL="sqlite:///shop.db")
+    assert worker.shows("mailed grace").stop().count("mailed") == 1
 
 
 def test_the_pages_jobs_run_with_django_on_sqlite(terminals: Terminals) -> None:

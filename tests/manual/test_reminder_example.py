@@ -10,13 +10,15 @@ from types import ModuleType, SimpleNamespace
 from typing import Any
 
 import pytest
+import time_machine
 from sqlalchemy import create_engine, event
 from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column, sessionmaker
 
-from ciphermq import Service
 from ciphermq.testing import InlineBroker
 from support.user.pages import programs
 
+JOBS, _ = programs("services/jobs", heading="With SQLAlchemy and FastAPI")
+(CLOCK_TEST,) = programs("services/testing", heading="Move the clock")
 (REMINDERS,) = programs("services/jobs", heading="Move or cancel a reminder")
 DAY = timedelta(days=1)
 
@@ -47,16 +49,18 @@ def shop(
     with sessions.begin() as db:
         db.add(Appointment(id=1, email="ada"))
     mail = SimpleNamespace(send=lambda _, idempotency_key: mailed.append(idempotency_key))
-    example: Any = ModuleType("shop.reminders")
+    example: Any = ModuleType("shop.jobs")
     for name, module in {
         "shop": SimpleNamespace(mail=mail),
-        "shop.jobs": SimpleNamespace(service=Service("shop", database=sessions)),
-        "shop.models": SimpleNamespace(Appointment=Appointment, SessionLocal=sessions),
-        "shop.reminders": example,
+        "shop.mail": mail,
+        "shop.jobs": example,
+        "shop.models": SimpleNamespace(
+            Appointment=Appointment, Bonus=None, Order=None, SessionLocal=sessions
+        ),
     }.items():
         monkeypatch.setitem(sys.modules, name, module)
     with InlineBroker() as broker:
-        exec(REMINDERS, vars(example))
+        exec(JOBS + REMINDERS, vars(example))
         example.broker, example.mailed = broker, mailed
         yield example
     engine.dispose()
@@ -85,3 +89,34 @@ def test_a_reminder_that_is_too_late_to_cancel_sends_no_mail(shop: Any) -> None:
     shop.broker.run_until_idle(shop.service)
     first, _ = shop.broker.sent(shop.service)
     assert (shop.mailed, shop.service.state(first.id).status) == ([], "done")
+
+
+def test_the_testing_pages_example_passes(shop: Any) -> None:
+    names: dict[str, Any] = {}
+    exec(CLOCK_TEST, names)
+    names["test_a_distant_appointment_gets_its_reminder_a_day_before"](shop.broker)
+
+
+@pytest.mark.parametrize("is_moved", [False, True])
+def test_a_reminder_bridges_several_years_and_can_be_moved_meanwhile(
+    shop: Any, is_moved: bool
+) -> None:
+    now = datetime.now(UTC)
+    shop.move_appointment(1, now + 1000.5 * DAY)
+    mailed_on = []
+    for day in (360, 400, 499, 500, 721, 999, 1000, 2000):
+        with time_machine.travel(now + (day + 0.1) * DAY):
+            if is_moved and day == 400:
+                shop.move_appointment(1, now + 500.5 * DAY)
+            shop.broker.run_until_idle(shop.service)
+        mailed_on += [day] * (len(shop.mailed) - len(mailed_on))
+    assert mailed_on == [500 if is_moved else 1000]
+
+
+def test_advance_does_not_move_the_clock_that_at_is_compared_with(shop: Any) -> None:
+    shop.broker.run_until_idle(shop.service, advance=10 * DAY)
+    shop.move_appointment(1, datetime.now(UTC) + 4 * DAY)
+    shop.broker.run_until_idle(shop.service, advance=2.9 * DAY)
+    assert shop.mailed == []
+    shop.broker.run_until_idle(shop.service, advance=0.2 * DAY)
+    assert len(shop.mailed) == 1

@@ -13,8 +13,10 @@ from support.user.pages import programs
 
 pytestmark = pytest.mark.extended
 
-# tests/django runs the examples for Django.
-CONFTEST, *EXAMPLES = (each for each in programs("services/testing") if "django" not in each)
+# tests/django runs the examples for Django, and tests/manual the one for a reminder.
+CONFTEST, *EXAMPLES = (
+    each for each in programs("services/testing") if "django" not in each and "reminder" not in each
+)
 
 
 def python(*arguments: str, **options: object) -> str:
