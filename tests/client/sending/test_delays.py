@@ -69,6 +69,8 @@ def test_the_due_time_comes_from_delay_or_at() -> None:
         (None, "2027-01-01", "'2027-01-01'"),
         (None, datetime.max.replace(tzinfo=UTC), "365"),
         (366 * 86_400, None, "365.*366"),
+        (365 * 86_400 + 0.001, None, "365 days.*365 days and 0:00:01"),
+        (365 * 86_400 + 7200, None, "365 days.*365 days and 2:00:00"),
         (60, None, "30 s.*60 s"),
         (30, None, "30 s.*30 s"),
     ],

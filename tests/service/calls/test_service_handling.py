@@ -194,6 +194,22 @@ def test_a_service_warns_of_a_silent_peer_and_of_another_consumer(file, broker, 
         until(lambda: "another consumer" in caplog.text)
 
 
+def test_one_warning_names_all_queues_that_have_another_consumer(file, broker, caplog):
+    topics = ("bonus", "mail", "reminders")
+    for _ in range(2):
+        service = billing_service()
+        for topic in topics:
+            service.handler(senders="shop", topic=topic)(bill)
+        broker.run(service, database=file)
+
+    def warnings():
+        return [each for each in caplog.text.splitlines() if "another consumer" in each]
+
+    # The second worker finds all queues shared at its first check. The first worker warns later.
+    until(lambda: any(all(topic in line for topic in topics) for line in warnings()))
+    assert len(warnings()) <= 2
+
+
 def test_two_services_cant_share_an_outbox(where, broker):
     broker.run(billing_service(), database=where)
     with pytest.raises(UsageError, match=r"'billing'.*'stock'"):

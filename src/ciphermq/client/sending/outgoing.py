@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Mapping
-from datetime import datetime
+from datetime import datetime, timedelta
 from typing import Final
 
 from ciphermq._common import arguments, limits
@@ -96,8 +96,9 @@ def due_ms(sent_ms: int, delay: Seconds | None, at: datetime | None, expires_ms:
     )
     if wait_ms > _MAX_DELAY_MS:
         raise UsageError(
-            f"a message can be delayed by {limits.MAX_DELAY // limits.DAY} days, not by "
-            f"{wait_ms / 1000 / limits.DAY:.0f}"
+            f"a message can be delayed by at most {limits.MAX_DELAY // limits.DAY} days, and this "
+            f"one is due in {_days_and_time(wait_ms)}: send a message that is due earlier, and let "
+            "its handler send the next"
         )
     due = sent_ms + wait_ms
     if 0 < expires_ms <= due and wait_ms:
@@ -106,6 +107,14 @@ def due_ms(sent_ms: int, delay: Seconds | None, at: datetime | None, expires_ms:
             f"{(expires_ms - sent_ms) / 1000:g} s and is delayed by {wait_ms / 1000:g} s"
         )
     return due if wait_ms else 0
+
+
+def _days_and_time(milliseconds: int) -> str:
+    """Return a duration such as "365 days and 0:00:01". It is rounded up to a second, so that it
+    never equals a limit that it exceeds.
+    """
+    days, seconds = divmod(-(-milliseconds // 1000), limits.DAY)
+    return f"{days} days and {timedelta(seconds=seconds)}" if seconds else f"{days} days"
 
 
 def _timestamp(at: object) -> int:

@@ -174,7 +174,7 @@ class PublishHandler:
         ahead = (due_ms - self._context.now_ms()) / 1000
         if ahead > limits.MAX_DELAY + limits.CLOCK_SKEW:
             raise BadRequest(
-                f"this batch is due in {ahead / limits.DAY:.0f} days; a delay of "
+                f"this batch is due in {ahead / limits.DAY:.3f} days; a delay of "
                 f"{limits.MAX_DELAY // limits.DAY} days is the longest"
             )
 
