@@ -21,7 +21,7 @@ EFFECTS = {
     "Fork hooks": (r"register_at_fork\(", {"disk", "forking", "guarded", "signals"}),
     "A thread in each forked child": (r"start_new_thread\(", {"forking"}),
     "Signal handlers": (r"signal\.signal\(|add_signal_handler\(", {"signals", "web_server"}),
-    "SIGTERM to the process itself": (r"raise_signal\(", {"web_server"}),
+    "SIGTERM to the process itself": (r"raise_signal\(", {"signals", "web_server"}),
     "Exit handlers": (
         r"atexit\.register",
         {"at_exit", "mistakes", "processes", "shared", "sqlite_marks", "threads"},
