@@ -77,6 +77,11 @@ READER: Final = "ciphermq: reader "
 into a number, so they are part of the name. See the module `reader_certificates`.
 """
 
+KEY_MISSING: Final = "ciphermq: key missing "
+"""The prefix of the names that record a data key which the relay can't decrypt. The data key's id
+is appended in hexadecimal. See the module `key_usage`.
+"""
+
 
 def read(name: str) -> Operation[int | None]:
     """Return the number that is stored under this name, or None if there is none."""

@@ -38,6 +38,7 @@ AWAITS_RECEIPT: Final = f"again_ms > {TO_SEND}"
 """The row is sent, lost or parked."""
 
 IS_PARKED: Final = f"(again_ms = {LOST} AND sent_ms < 0)"
+IS_SENT: Final = f"again_ms > {LOST}"
 IS_SENT_OR_LOST: Final = f"{AWAITS_RECEIPT} AND sent_ms >= 0"
 
 MAY_BE_SENT_AGAIN: Final = f"again_ms >= {TO_SEND}"

@@ -12,6 +12,10 @@ rely on the broker to have a delayed message, for example because they end after
 A parked row looks like a lost one, except that its `sent_ms` is `-due_ms`. An older relay therefore
 sends it at once, as that relay would have done with a new row. The index on `sent_ms` sorts parked
 rows by due time, so our search for lost rows finds those that must leave, and reads no other.
+
+A row whose private key is missing usually holds up its route, so that no later row overtakes it.
+A distant job has no place in that order. It stays parked without its key, and fails if the key is
+still missing when the job should leave. `Outbox.retry` can then send it.
 """
 
 from __future__ import annotations
@@ -21,14 +25,17 @@ from typing import Final
 
 from ciphermq._common import limits
 from ciphermq.client.database.index_hints import first_rows
-from ciphermq.client.database.operations import Operation, Sql
+from ciphermq.client.database.operations import Operation, Rows, Sql
 from ciphermq.client.identity.files import RotationSettings
 from ciphermq.client.identity.identity import Identity
 from ciphermq.client.outbox import row_locks, row_states
 from ciphermq.client.outbox.outcomes import numbers
+from ciphermq.client.outbox.relay import unreadable_rows
+from ciphermq.client.outbox.relay.unreadable_rows import FailedPage
 from ciphermq.client.rotation.hard_limit import EARLY_MS
 from ciphermq.client.sending.sealing import Route
 from ciphermq.crypto.pki.dates import DAY_MS
+from ciphermq.errors import CipherMQError
 
 # ruff: noqa: S608 - only constants and numbers are put into statements
 
@@ -65,15 +72,46 @@ class ParkingRule:
 
     def applies_to(self, route: Route | None) -> bool:
         """Return whether the relay parks the distant messages of this route."""
-        name = self._identity.name
         if route is None or self._identity.settings.rotation is None:
             return False
-        is_own = route.to == (name,) and not route.exchange
-        return is_own and (route.routing_key or name) in self.handled_queues
+        queue = route.routing_key or self._identity.name
+        return self.is_own(route) and queue in self.handled_queues
+
+    def is_own(self, route: Route | None) -> bool:
+        """Return whether a route leads only to this identity, so that it may have parked jobs."""
+        return route is not None and route.to == (self._identity.name,) and not route.exchange
 
     def horizon_ms(self, now_ms: int) -> int:
         """Return the latest due time of the jobs that belong at the broker now."""
         return horizon_ms(self._identity.settings.rotation, now_ms)
+
+    def fail_leaving(
+        self, route: int, first: int, key_id: bytes, error: CipherMQError, now_ms: int
+    ) -> Operation[FailedPage | None]:
+        """Fail the parked jobs that should leave now, but need the missing data key `key_id`.
+
+        This reads a page of the route's rows, from the `seq` `first` on. It returns None, and fails
+        nothing, if that first row is no such job.
+        """
+        rows = yield from _page("due_ms, receipts, sent_ms, id, data_key", route, first)
+        leaving = [
+            seq
+            for _, seq, due_ms, receipts, sent_ms, base, data_key in rows
+            if (data_key, receipts) == (key_id, 1)
+            and due_ms <= self.horizon_ms(now_ms)
+            and (sent_ms < 0 or self._was_distant(base, due_ms))
+        ]
+        return (yield from unreadable_rows.fail_rows(leaving, error)) if first in leaving else None
+
+    def _was_distant(self, base: bytes | None, due_ms: int) -> bool:
+        """Return whether a job was distant when it was added, at the time that its id begins with.
+
+        A row doesn't show that it was parked after a `retry`, after it has been sent once, or in a
+        backup from before a relay saw it.
+        """
+        if base is None or self._identity.settings.rotation is None:
+            return False
+        return due_ms > self.horizon_ms(int.from_bytes(base[:6], "big"))
 
 
 def park(route: int, first: int, horizon_ms: int) -> Operation[set[int]]:
@@ -81,14 +119,19 @@ def park(route: int, first: int, horizon_ms: int) -> Operation[set[int]]:
 
     Returns the rows that were left out, because another transaction has locked them.
     """
-    to_send = (
-        "SELECT route, seq, due_ms, receipts FROM ciphermq_outbox_waiting"
-        # Use BETWEEN, because with `route =` PostgreSQL may scan the primary key.
-        f" WHERE route BETWEEN $1::bigint AND $1::bigint AND {row_states.IS_TO_SEND}"
-        " AND seq >= $2::bigint"
-    )
-    rows = yield Sql(first_rows(to_send, "route, seq", _PARKED_TOGETHER), route, first)
+    rows = yield from _page("due_ms, receipts", route, first)
     seqs = [seq for _, seq, due_ms, receipts in rows if receipts == 1 and due_ms > horizon_ms]
     if not seqs:
         return set()
     return (yield from row_locks.update(row_states.SET_PARKED, f"seq IN ({numbers(seqs)})"))
+
+
+def _page(columns: str, route: int, first: int) -> Operation[Rows]:
+    """Return the route, the `seq` and `columns` of a route's rows to send, from `first` on."""
+    to_send = (
+        f"SELECT route, seq, {columns} FROM ciphermq_outbox_waiting"
+        # Use BETWEEN, because with `route =` PostgreSQL may scan the primary key.
+        f" WHERE route BETWEEN $1::bigint AND $1::bigint AND {row_states.IS_TO_SEND}"
+        " AND seq >= $2::bigint"
+    )
+    return (yield Sql(first_rows(to_send, "route, seq", _PARKED_TOGETHER), route, first))

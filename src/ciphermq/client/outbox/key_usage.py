@@ -1,0 +1,86 @@
+"""Tells an operator which certificates and keys an Outbox's messages depend on.
+
+A row is accepted only while the certificate that has signed its data key is not revoked. So an
+operator who replaces a key waits until no row depends on the old certificate. This module reads
+only the database, and verifies nothing.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Collection
+from contextlib import suppress
+from typing import NamedTuple
+
+from ciphermq.client.database.operations import Operation, Sql
+from ciphermq.client.outbox import marks
+from ciphermq.client.outbox.data_keys import certificate_of
+from ciphermq.client.outbox.retained import failed_payloads, kept_payloads
+from ciphermq.crypto.pki import names
+from ciphermq.errors import CipherMQError
+
+# ruff: noqa: S608 - only constants are put into statements
+
+
+class KeyUsage(NamedTuple):
+    """What the messages in an Outbox need in order to be sent."""
+
+    certificates: dict[str, int]
+    """For each certificate's serial number, how many messages would fail if it were revoked."""
+    key_missing: int
+    """How many waiting messages need a private key that the relay lacked at its last check."""
+
+
+def read() -> Operation[KeyUsage]:
+    """Count the messages that are waiting, can be retried, or are kept for resending."""
+    waiting = yield from count_waiting()
+    messages = Counter(waiting)
+    sealed_keys = dict((yield Sql("SELECT id, sealed FROM ciphermq_outbox_key")))
+    if (yield from failed_payloads.has_table()):
+        may_be_sent = (
+            f"SELECT id, route FROM ciphermq_outbox_failed f WHERE {failed_payloads.MAY_BE_SENT}"
+        )
+        retained = f"{failed_payloads.TABLE} WHERE (id, route) IN ({may_be_sent})"
+        messages.update((yield from _count("count", retained)))
+    if (yield from kept_payloads.has_table()):
+        messages.update((yield from _count("count", kept_payloads.TABLE)))
+        sealed_keys.update((yield Sql(kept_payloads.USED_KEYS)))
+    certificates: Counter[str] = Counter()
+    for key_id, count in messages.items():
+        with suppress(CipherMQError):  # the relay fails the rows of a damaged key as forged
+            serial = certificate_of(sealed_keys.get(key_id, b"")).serial_number
+            certificates[names.format_serial(serial)] += count
+    missing = yield from read_missing()
+    key_missing = sum(count for key_id, count in waiting.items() if _mark(key_id) in missing)
+    return KeyUsage(dict(sorted(certificates.items())), key_missing)
+
+
+def count_waiting() -> Operation[dict[bytes, int]]:
+    """Return the number of waiting messages for each data key."""
+    return _count("count - settled", "ciphermq_outbox_waiting WHERE data_key IS NOT NULL")
+
+
+def _count(messages: str, rows: str) -> Operation[dict[bytes, int]]:
+    return dict((yield Sql(f"SELECT data_key, sum({messages})::bigint FROM {rows} GROUP BY 1")))
+
+
+def read_missing() -> Operation[set[str]]:
+    """Return the names of the marks that `store_missing` has left."""
+    rows = yield Sql(
+        "SELECT source FROM ciphermq_outbox_source WHERE source LIKE $1::text",
+        f"{marks.KEY_MISSING}%",
+    )
+    return {name for (name,) in rows}
+
+
+def store_missing(key_ids: Collection[bytes]) -> Operation[None]:
+    """Record which data keys the relay can't decrypt, in place of the earlier record."""
+    stored, wanted = (yield from read_missing()), set(map(_mark, key_ids))
+    for name in sorted(stored - wanted):
+        yield from marks.delete(name)
+    for name in sorted(wanted - stored):
+        yield from marks.store(name, 1)
+
+
+def _mark(key_id: bytes) -> str:
+    return marks.KEY_MISSING + key_id.hex()
