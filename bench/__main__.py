@@ -88,7 +88,7 @@ TOPICS: Final = {
     "catalogs": Topic(catalogs, "a minute or two"),
     "transactions": Topic(
         transactions,
-        "five minutes",
+        "eight minutes",
         ("messages", "rounds", "parts", "systems", "stored"),
         transactions.table,
     ),

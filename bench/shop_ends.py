@@ -8,7 +8,7 @@ import random
 import sqlite3
 import time
 from abc import ABC, abstractmethod
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AsyncExitStack, closing, suppress
 from multiprocessing.connection import Connection
@@ -26,7 +26,8 @@ PEER: Final = "pgqueuer"
 PEER_IN_TRANSACTION: Final = "pgqueuer_tx"
 PGQUEUERS: Final = (PEER_IN_TRANSACTION, PEER)
 HUEY: Final = "huey"
-PEERS: Final = (HUEY, *PGQUEUERS)
+PROCRASTINATE: Final = "procrastinate"
+PEERS: Final = (HUEY, PROCRASTINATE, *PGQUEUERS)
 ON_SQLITE: Final = ("sqlite", HUEY)
 BUSY_SENDERS: Final = 16
 MESSAGES_A_ROW: Final = 10
@@ -37,7 +38,7 @@ _INVOICE: Final = "INSERT INTO invoices (id) VALUES ({})"
 _SQLITE_INVOICE: Final = "INSERT INTO invoices VALUES (?, ?)"
 _SQLITE_ORDERS: Final = "CREATE TABLE orders (id INTEGER PRIMARY KEY)"
 _SQLITE_INVOICES: Final = "CREATE TABLE invoices (id INTEGER PRIMARY KEY, at REAL)"
-_HUEY_POLL: Final = 0.05
+HUEY_POLL: Final = 0.05
 """Seconds between the polls of Huey's idle worker, as for a relay. By default, Huey's pauses grow
 to ten seconds."""
 
@@ -50,12 +51,21 @@ class Party(NamedTuple):
     database: str
 
 
-def _payload(order: int) -> bytes:
+def payload_of(order: int) -> bytes:
+    """Return an order's message."""
     return str(order).ljust(PAYLOAD).encode()
 
 
 def _slices(orders: range, size: int) -> Iterator[range]:
     return (orders[at : at + size] for at in range(0, len(orders), size))
+
+
+async def start_service(service: ciphermq.Service, stack: AsyncExitStack) -> None:
+    """Run `service` until `stack` is closed, and wait until the service is ready."""
+    await stack.enter_async_context(service.lifespan())
+    async with asyncio.timeout(60):
+        while service.why_not_ready():
+            await asyncio.sleep(0.01)
 
 
 class _End(ABC):
@@ -154,7 +164,7 @@ class _ServiceEnd(_End):
                 db.execute(table)
 
     async def start_sender(self) -> None:
-        await self._start(self._shop)
+        await start_service(self._shop, self._stack)
 
     async def start_worker(self, settings: dict[str, Any]) -> None:
         def plain(order: bytes, db: Any) -> None:
@@ -171,13 +181,7 @@ class _ServiceEnd(_End):
 
         handlers: dict[str, Any] = {"plain": plain, "async": awaiting, "sqlite": sqlite}
         self._billing.handler(senders=[self._sender.name], **settings)(handlers[self._system])
-        await self._start(self._billing)
-
-    async def _start(self, service: ciphermq.Service) -> None:
-        await self._stack.enter_async_context(service.lifespan())
-        async with asyncio.timeout(60):
-            while service.why_not_ready():
-                await asyncio.sleep(0.01)
+        await start_service(self._billing, self._stack)
 
     async def commit(self, orders: range, keys: int = 0) -> float:
         if self._system != "async":
@@ -185,14 +189,14 @@ class _ServiceEnd(_End):
         async with self._shop.transaction() as db:
             await db.execute(_ORDER.format("$1"), orders[0])
             for order in orders:
-                await self._shop.send_async(db, _payload(order), **self._address(order, keys))
+                await self._shop.send_async(db, payload_of(order), **self._address(order, keys))
             return time.time()
 
     def _commit(self, orders: range, keys: int = 0) -> float:
         with self._shop.transaction() as db:
             db.execute(_ORDER.format("?" if self._system == "sqlite" else "%s"), [orders[0]])
             for order in orders:
-                self._shop.send(db, _payload(order), **self._address(order, keys))
+                self._shop.send(db, payload_of(order), **self._address(order, keys))
             return time.time()
 
     async def _connect_own(self) -> Any:
@@ -210,7 +214,7 @@ class _ServiceEnd(_End):
     async def _commit_on(self, db: Any, order: int) -> float:
         def blocking() -> float:
             db.execute(_ORDER.format("?" if self._system == "sqlite" else "%s"), [order])
-            self._shop.send(db, _payload(order), to=self._worker.name)
+            self._shop.send(db, payload_of(order), to=self._worker.name)
             before = time.time()
             db.commit()
             return before
@@ -219,7 +223,7 @@ class _ServiceEnd(_End):
             return await asyncio.get_running_loop().run_in_executor(self._threads, blocking)
         async with db.transaction():
             await db.execute(_ORDER.format("$1"), order)
-            await self._shop.send_async(db, _payload(order), to=self._worker.name)
+            await self._shop.send_async(db, payload_of(order), to=self._worker.name)
             return time.time()
 
     def _address(self, order: int, keys: int) -> dict[str, Any]:
@@ -243,7 +247,7 @@ class _ServiceEnd(_End):
             ):
                 file.execute("BEGIN")
                 for each in _slices(orders, MESSAGES_A_ROW):
-                    local.add_many(map(_payload, each), to=to)
+                    local.add_many(map(payload_of, each), to=to)
             return
         db = await asyncpg.connect(database)
         with ciphermq.PostgresOutbox(database, identity=identity, receipts=receipts) as outbox:
@@ -251,7 +255,7 @@ class _ServiceEnd(_End):
             for many in _slices(orders, _MESSAGES_A_COMMIT):
                 async with db.transaction():
                     for each in _slices(many, MESSAGES_A_ROW):
-                        await outbox.add_many_async(db, map(_payload, each), to=to)
+                        await outbox.add_many_async(db, map(payload_of, each), to=to)
         await db.close()
 
 
@@ -302,7 +306,7 @@ class _PeerEnd(_End):
         count = len(orders)
         async with self._db.transaction():
             await self._db.execute(_ORDER.format("$1"), orders[0])
-            await self._queries.enqueue(["bill"] * count, [*map(_payload, orders)], [0] * count)
+            await self._queries.enqueue(["bill"] * count, [*map(payload_of, orders)], [0] * count)
             return time.time()
 
     async def _commit_on(self, db: Any, order: int) -> float:
@@ -310,7 +314,7 @@ class _PeerEnd(_End):
 
         async with db.transaction():
             await db.execute(_ORDER.format("$1"), order)
-            await pgqueuer.Queries(pgqueuer.AsyncpgDriver(db)).enqueue("bill", _payload(order))
+            await pgqueuer.Queries(pgqueuer.AsyncpgDriver(db)).enqueue("bill", payload_of(order))
             return time.time()
 
 
@@ -351,7 +355,7 @@ class _HueyEnd(_End):
         del settings  # Huey has no batches
         self._db = self._open(self._worker.database)
         self._open_queue()
-        consumer = self._huey.create_consumer(initial_delay=_HUEY_POLL, max_delay=_HUEY_POLL)
+        consumer = self._huey.create_consumer(initial_delay=HUEY_POLL, max_delay=HUEY_POLL)
         ((_, thread),) = consumer.worker_threads
         thread.start()  # `consumer.start()` would add a scheduler, and take this process's signals
         self._stack.callback(thread.join)
@@ -362,7 +366,7 @@ class _HueyEnd(_End):
         before = time.time()
         db.commit()
         for order in orders:  # Huey can't join the application's transaction
-            self._bill(_payload(order))
+            self._bill(payload_of(order))
         return before
 
     async def commit(self, orders: range, keys: int = 0) -> float:
@@ -384,10 +388,17 @@ _ENDS: Final[dict[str, type[_End]]] = {HUEY: _HueyEnd, **dict.fromkeys(PGQUEUERS
 
 
 def serve(pipe: Connection, system: str, sender: Party, worker: Party) -> None:
-    """Perform the commands from `pipe`. After ``stop``, the process begins anew."""
+    """Be one system's sender or worker."""
+    obey(pipe, lambda: _ENDS.get(system, _ServiceEnd)(system, sender, worker))
+
+
+def obey(pipe: Connection, new_end: Callable[[], object]) -> None:
+    """Perform the commands from `pipe`, which name methods of the object from `new_end`. After
+    ``stop``, the process begins anew.
+    """
 
     async def main() -> None:
-        end, command = _ENDS.get(system, _ServiceEnd)(system, sender, worker), ""
+        end, command = new_end(), ""
         while command != "stop":
             command, *arguments = await in_daemon_thread(pipe.recv)
             pipe.send(await getattr(end, command)(*arguments))

@@ -12,9 +12,9 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 from urllib.parse import quote
 
-from bench import queue, shop_ends, v1
+from bench import job_ends, queue, shop_ends, v1
 from bench.postgres import PASSWORD, USER, Postgres
-from bench.shop_ends import HUEY, ON_SQLITE, PEER, PEER_IN_TRANSACTION, PEERS, Party
+from bench.shop_ends import HUEY, ON_SQLITE, PEER, PEER_IN_TRANSACTION, PEERS, PROCRASTINATE, Party
 from ciphermq.testing.processes import TemporaryDeployment, free_port
 
 SYSTEMS: Final = {
@@ -22,9 +22,12 @@ SYSTEMS: Final = {
     "async": "Service on PostgreSQL, with async functions and asyncpg",
     "sqlite": "Service with a SQLite file on each side",
     HUEY: "a job queue in SQLite with fsync=True, without encryption or a shared transaction",
+    PROCRASTINATE: "a job queue in one PostgreSQL, without encryption; measured only for jobs",
     PEER_IN_TRANSACTION: "PGQueuer with a transaction in its handler, as a Service has",
     PEER: "a job queue in one PostgreSQL, without encryption; a job may take effect twice",
 }
+JOBS: Final = "jobs"
+"""The name of the process that both sends and runs background jobs."""
 _SIDES: Final = ("shop", "billing")
 _STALLED: Final = 120.0
 """Seconds without progress after which a measurement fails."""
@@ -61,6 +64,7 @@ class Shop:
         """Where the SQLite files are."""
         self._processes: dict[str, queue.Process] = {}
         self._orders = 0
+        self._worker = "worker"
         asyncio.run(servers.postgres.execute(f"CREATE DATABASE {system}"))
         self.db: Any = stack.enter_context(psycopg.connect(servers.url(system), autocommit=True))
         self.db.execute("SET search_path = shop, billing")
@@ -76,14 +80,19 @@ class Shop:
     def __getitem__(self, name: str) -> queue.Process:
         """The process with this name, which is started when it is first needed."""
         if name not in self._processes:
-            process = queue.Process(shop_ends.serve, self.system, *map(self._party, _SIDES))
+            serve = job_ends.serve if name == JOBS else shop_ends.serve
+            process = queue.Process(serve, self.system, *map(self._party, _SIDES))
             self._stack.callback(process.kill)
             self._processes[name] = process
         return self._processes[name]
 
     @contextmanager
-    def measurement(self) -> Iterator[None]:
-        """Begin with new tables. In the end, check that each order has its invoice, and stop."""
+    def measurement(self, worker: str = "worker") -> Iterator[None]:
+        """Begin with new tables. In the end, check that each order has its invoice, and stop.
+
+        `worker` names the process that inserts the invoices.
+        """
+        self._worker = worker
         self._orders = 0
         if self.system in ON_SQLITE:
             shutil.rmtree(self.folder, ignore_errors=True)
@@ -96,7 +105,9 @@ class Shop:
         ((invoices,),) = self._rows("billing", "SELECT count(*) FROM invoices")
         if invoices != self._orders:
             raise AssertionError(f"{self.system}: {invoices} invoices for {self._orders} orders")
-        self.servers.stage.wait_until_empty(self._party("billing").name)
+        self.servers.stage.wait_until_empty(
+            self._party("shop" if worker == JOBS else "billing").name
+        )
         for each in self._processes.values():
             each.ask("stop")
 
@@ -113,7 +124,7 @@ class Shop:
 
     def wait_for_calls(self, count: int) -> None:
         """Wait until the handler has been called `count` times."""
-        self._wait("a call of the handler", lambda: count - self["worker"].ask("calls"))
+        self._wait("a call of the handler", lambda: count - self[self._worker].ask("calls"))
 
     def wait_until_sent(self) -> None:
         """Wait until all messages are where a worker gets them: for a service, at the broker."""
@@ -130,12 +141,16 @@ class Shop:
     def wait_until_settled(self) -> None:
         """Wait until the sender's tables show that all messages are done."""
         self.wait_for_calls(self._orders)
-        self._wait_for_none("a receipt", self._waiting)
+        # Procrastinate keeps its finished jobs.
+        unfinished = " WHERE status <> 'succeeded'" if self.system == PROCRASTINATE else ""
+        self._wait_for_none("a receipt", self._waiting + unfinished)
 
     @property
     def _waiting(self) -> str:
         if self.system == HUEY:
             return "task"
+        if self.system == PROCRASTINATE:
+            return "procrastinate_jobs"
         return "pgqueuer" if self.system in PEERS else "ciphermq_outbox_waiting"
 
     def _wait_for_none(self, what: str, rows: str) -> None:

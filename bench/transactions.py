@@ -1,13 +1,17 @@
-"""A `Service` on PostgreSQL and on SQLite, beside PGQueuer and Huey.
+"""A `Service` on PostgreSQL and on SQLite, beside PGQueuer, Procrastinate and Huey.
 
 A sender commits orders, and one worker process inserts an invoice for each. The databases sync each
 commit, receipts are on, and all processes share two cores. PGQueuer has two columns: its handler
 runs the INSERT in a transaction (pgqueuer_tx), or alone. Huey is the peer on SQLite. It has no
-batches, and polls as often as a relay. --systems selects the columns, and --parts the rows:
+batches, and polls as often as a relay. Procrastinate runs only jobs, and only if its package is
+installed. --systems selects the columns, and --parts the rows:
 
 tuning    finds the fastest settings of each PGQueuer for a backlog, which the other parts then use
 backlog   a 500th of --messages wait at the broker when the worker starts; for PGQueuer a 200th
-batch     a backlog of a 200th of --messages, for a handler with batch=64
+batch     a backlog of a 200th of --messages, for a Service's handler with batch=64
+jobs      a worker with transaction=False finds a 2000th of --messages as its own jobs when it
+          starts; PGQueuer finds a 200th
+delayed   as many delayed jobs become due at once, while the worker runs
 stream    one sender commits a 4000th of --messages one by one, while the worker runs
 crowd     as many from 16 connections at once, in another process than the relay
 latency   from before the sender's COMMIT to the worker's INSERT; 7 messages for each of --rounds.
@@ -15,6 +19,8 @@ latency   from before the sender's COMMIT to the worker's INSERT; 7 messages for
 replicas  the latency from a second replica of the sender, whose relay is on standby
 idle      the CPU time of the worker's and of the sender's process, without PostgreSQL's
 counts    the commits and round trips of a lone message, and an idle sender's statements
+trips     the round trips to PostgreSQL that each message of a backlog waits for: the backlog's time
+          on a link that adds 50 ms to each round trip, divided by those 50 ms
 
 The systems take turns, and a rate is the median of --rounds. Three parts run only when named:
 
@@ -32,20 +38,33 @@ import statistics
 import time
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 from functools import partial
+from importlib.util import find_spec
 from itertools import product
 from pathlib import Path
 from typing import Any, Final
 
-from bench import drivers, machine, shop_counts, shops
-from bench.shop_ends import BUSY_SENDERS, MESSAGES_A_ROW, ON_SQLITE, PAYLOAD, PEER, PEERS, PGQUEUERS
+from bench import drivers, jobs, machine, shop_counts, shops
+from bench.job_ends import Worker
+from bench.shop_ends import (
+    BUSY_SENDERS,
+    MESSAGES_A_ROW,
+    ON_SQLITE,
+    PAYLOAD,
+    PEER,
+    PEER_IN_TRANSACTION,
+    PEERS,
+    PGQUEUERS,
+    PROCRASTINATE,
+)
 from bench.shops import SYSTEMS, Shop
 
 BATCH: Final = 64
 _USUAL: Final = (
-    *("tuning", "backlog", "batch", "stream", "crowd"),
-    *("latency", "replicas", "idle", "counts"),
+    *("tuning", "backlog", "batch", "jobs", "delayed", "stream", "crowd"),
+    *("latency", "replicas", "idle", "counts", "trips"),
 )
 PARTS: Final = (*_USUAL, "paced", "level", "drivers")
 _WAYS: Final = {
@@ -63,9 +82,13 @@ _PEER_SETTINGS: Final = {
 """The values that tuning tries. Without tuning, the first ones apply. `connections` is the size of
 the handler's pool, and `max_batches` is `max_concurrent_tasks` in batches, with 0 for no limit."""
 _FEWEST: Final = 10
+_WAVES: Final = 8
+"""How many messages of each concurrent call are timed in the part `trips`."""
 _ROWS: Final = {
     "backlog": "working off a backlog, a second",
     "batch": f"backlog with batch={BATCH}, a second",
+    "jobs": "a backlog of jobs, a second",
+    "delayed": "  of delayed jobs",
     "stream": "one busy sender, end to end, a second",
     "crowd": f"{BUSY_SENDERS} busy senders, a second",
     "latency": "commit to effect at 1/s, p50, ms",
@@ -83,6 +106,11 @@ _ROWS: Final = {
     "commits": "a lone message's commits",
     "round_trips": "  round trips, without polls",
     "polls": "  polls in the next 0.7 s",
+    "trips_job": "round trips for a job in a backlog",
+    "trips_many": f"  with concurrency={jobs.MANY_CALLS}",
+    "trips_delayed": "  for a delayed job",
+    "trips_transaction": "  for a message in a transaction",
+    "trips_delayed_transaction": "  for a delayed one in a transaction",
 }
 
 
@@ -98,7 +126,7 @@ def add_options(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--systems",
         type=partial(_chosen, tuple(SYSTEMS)),
-        default=tuple(SYSTEMS),
+        default=tuple(each for each in SYSTEMS if each != PROCRASTINATE or find_spec(each)),
         metavar="NAME,…",
         help=f"of transactions and order: which of {', '.join(SYSTEMS)} (all)",
     )
@@ -121,7 +149,10 @@ class _Comparison:
     """Measures the systems, and collects the table's rows."""
 
     def __init__(self, systems: Sequence[Shop], rounds: int) -> None:
-        self._shops, self._rounds = systems, rounds
+        self._rounds = rounds
+        self._shops = [shop for shop in systems if shop.system != PROCRASTINATE]
+        self.services = [shop for shop in systems if shop.system not in PEERS]
+        self.with_jobs = [shop for shop in systems if shop.system != PEER_IN_TRANSACTION]
         self.rows: dict[str, dict[str, float]] = defaultdict(dict)
         peers = [shop.system for shop in systems if shop.system in PGQUEUERS]
         untuned = {name: values[0] for name, values in _PEER_SETTINGS.items()}
@@ -138,11 +169,43 @@ class _Comparison:
                     tried.append((settings, self.backlog(shop, count)))
             self.peer_settings[peer], _ = max(tried, key=lambda each: each[1])
 
-    def in_turns(self, row: str, once: Callable[[Shop], float], times: int = 1) -> None:
+    def in_turns(
+        self,
+        row: str,
+        once: Callable[[Shop], float],
+        times: int = 1,
+        *,
+        only: Sequence[Shop] | None = None,
+    ) -> None:
         """Fill a row with medians. A change in the machine's speed affects all systems alike."""
-        rounds = [[once(shop) for shop in self._shops] for _ in range(self._rounds * times)]
-        for shop, values in zip(self._shops, zip(*rounds, strict=True), strict=True):
+        chosen = self._shops if only is None else only
+        rounds = [[once(shop) for shop in chosen] for _ in range(self._rounds * times)]
+        for shop, values in zip(chosen, zip(*rounds, strict=True), strict=True):
             self.rows[row][shop.system] = statistics.median(values)
+
+    def job_worker(self, shop: Shop) -> Worker:
+        """Return the worker for a backlog of jobs. PGQueuer keeps all its tuned settings."""
+        if (settings := self.peer_settings.get(shop.system)) is None:
+            return Worker()
+        return Worker(calls=settings["connections"], peer_settings=settings)
+
+    def trips(self, waves: int) -> None:
+        """Fill the rows of `jobs.BACKLOGS`. The systems mostly wait, so they run side by side."""
+
+        def count(shop: Shop) -> dict[str, float]:
+            settings = self.peer_settings.get(shop.system)
+            return {
+                row: jobs.round_trips(
+                    shop, worker._replace(peer_settings=settings), waves, is_delayed=is_delayed
+                )
+                for row, (worker, is_delayed) in jobs.BACKLOGS.items()
+            }
+
+        chosen = [shop for shop in self.with_jobs if shop.system not in ON_SQLITE]
+        with ThreadPoolExecutor(len(SYSTEMS)) as threads:
+            for shop, found in zip(chosen, threads.map(count, chosen), strict=True):
+                for row, value in found.items():
+                    self.rows[row][shop.system] = value
 
     def backlog(self, shop: Shop, count: int, **handler: int) -> float:
         """Messages a second, while the sender only takes the receipts."""
@@ -285,22 +348,31 @@ def measure(directory: Path, options: argparse.Namespace) -> dict[str, Any]:
         for shop in systems:
             if shop.system in PGQUEUERS and "tuning" in parts:
                 run.tune(shop, size(200))
-        rates: dict[str, Callable[[Shop], float]] = {
+
+        def backlog_of(shop: Shop, divisor: int) -> int:
             # PGQueuer fetches its first batches before the time starts, so it needs several.
-            "backlog": lambda shop: run.backlog(
-                shop, size(200 if shop.system in PGQUEUERS else 500)
-            ),
-            "batch": partial(run.backlog, count=size(200), batch=BATCH),
-            "stream": partial(run.stream, count=size(4000)),
-            "crowd": partial(run.crowd, count=size(4000)),
+            return size(200 if shop.system in PGQUEUERS else divisor)
+
+        def of_jobs(rate: Callable[[Shop, Worker, int], float], shop: Shop) -> float:
+            return rate(shop, run.job_worker(shop), backlog_of(shop, 2000))
+
+        rates: dict[str, tuple[Callable[[Shop], float], Sequence[Shop] | None]] = {
+            "backlog": (lambda shop: run.backlog(shop, backlog_of(shop, 500)), None),
+            "batch": (partial(run.backlog, count=size(200), batch=BATCH), run.services),
+            "jobs": (partial(of_jobs, jobs.rate), run.with_jobs),
+            "delayed": (partial(of_jobs, jobs.delayed_rate), run.with_jobs),
+            "stream": (partial(run.stream, count=size(4000)), None),
+            "crowd": (partial(run.crowd, count=size(4000)), None),
         }
-        for row, once in rates.items():
+        for row, (once, only) in rates.items():
             if row in parts:
-                run.in_turns(row, once)
+                run.in_turns(row, once, only=only)
         if parts & {"latency", "replicas", "idle", "paced"}:
             run.quiet(parts, min(7, options.messages))
         if "counts" in parts:
             run.counts()
+        if "trips" in parts:
+            run.trips(waves=min(_WAVES, options.messages))
         postgres = servers.postgres
         return {
             "payload_bytes": PAYLOAD,

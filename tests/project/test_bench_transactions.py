@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 import json
+import socket
 import subprocess
 import sys
+import time
 from pathlib import Path
 
 import pytest
 
-from bench import transactions
+from bench import jobs, transactions
 from bench.shops import SYSTEMS
+from bench.slow_link import SlowLink
 from support.sql.postgres import required_binaries
 
 pytestmark = pytest.mark.extended
@@ -34,8 +37,15 @@ def test_every_part_is_measured_for_every_system(tmp_path: Path) -> None:
     result = json.loads((tmp_path / "result").read_text())
     rows = result["rows"]
     assert rows.keys() == transactions._ROWS.keys()
-    for name in ("backlog", "batch", "stream", "latency", "replicas", "commits"):
-        assert all(rows[name][system] > 0 for system in SYSTEMS)
+    systems = set(result["systems"])
+    assert systems >= set(SYSTEMS) - {"procrastinate"}
+    for name in ("backlog", "stream", "latency", "replicas", "commits"):
+        assert all(rows[name][system] > 0 for system in systems - {"procrastinate"})
+    assert rows["batch"].keys() == {"plain", "async", "sqlite"}
+    for name in ("jobs", "delayed"):
+        assert all(rows[name][system] > 0 for system in systems - {"pgqueuer_tx"})
+    for name in jobs.BACKLOGS:
+        assert all(rows[name][system] > 0 for system in systems - {"pgqueuer_tx", "sqlite", "huey"})
     assert all(trips > rows["commits"][name] >= 2 for name, trips in rows["round_trips"].items())
     for peer in ("pgqueuer", "pgqueuer_tx"):
         fastest, _ = max(result["peer_tuning"][peer], key=lambda each: each[1])
@@ -58,3 +68,18 @@ def test_every_part_is_measured_for_every_system(tmp_path: Path) -> None:
 )
 def test_a_cell_has_its_ratio_to_the_peer(row: dict[str, float], cells: list[str]) -> None:
     assert [transactions._cell(row, system) for system in ("plain", "pgqueuer")] == cells
+
+
+def test_the_slow_link_holds_an_answer_back_and_passes_the_end_on() -> None:
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        link = SlowLink(listener.getsockname()[1])
+        link.delay = 0.05
+        with link.listening() as port, socket.create_connection(("127.0.0.1", port)) as client:
+            client.sendall(b"?")
+            with listener.accept()[0] as server:
+                assert server.recv(1) == b"?"
+                began = time.monotonic()
+                server.sendall(b"!")
+            assert client.recv(1) == b"!"
+            assert time.monotonic() - began >= link.delay
+            assert client.recv(1) == b""
