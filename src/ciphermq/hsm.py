@@ -12,6 +12,7 @@ an event loop, call them with `asyncio.to_thread`.
 from __future__ import annotations
 
 from ciphermq._common.installed import needing
+from ciphermq._common.telemetry.local_variables import holds_secrets
 from ciphermq._common.telemetry.logger import get_logger
 from ciphermq.crypto.keystore.pkcs11.pin import VARIABLE, Pin, from_environment
 from ciphermq.errors import PinError, TokenKeyUnclear
@@ -25,6 +26,7 @@ __all__ = ["decrypt", "encrypt"]
 _log = get_logger("hsm")
 
 
+@holds_secrets
 def encrypt(
     data: bytes,
     key_id: str,
@@ -92,6 +94,7 @@ def encrypt(
     return made.encode()
 
 
+@holds_secrets
 def decrypt(
     encrypted: bytes,
     *,
@@ -100,6 +103,11 @@ def decrypt(
     pin: str | None = None,
 ) -> bytes:
     """Decrypt a secret with the private key on a hardware token.
+
+    **Use this function only for trusted input**, such as your own files. The error is the same for
+    a wrong padding and for other damage, but the token's timing may differ. An attacker who can
+    submit many ciphertexts could use that difference to decrypt secrets, above all with `pkcs1`.
+    Anybody who has the public key can also make a valid ciphertext.
 
     The token checks the PIN at each call. The PIN is not sent to a different token that merely has
     the same label or key id.

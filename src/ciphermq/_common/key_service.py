@@ -18,6 +18,7 @@ from contextlib import contextmanager, suppress
 from typing import Final
 
 from ciphermq._common import clock, limits, textfile
+from ciphermq._common.telemetry.local_variables import holds_secrets
 from ciphermq.errors import KeyServiceFailed
 
 KEY_SERVICE_TIMEOUT: Final = 30.0  # limit
@@ -56,6 +57,23 @@ itself is never shown, because it may contain the secret.
 """
 
 
+class _HiddenArgument(os.PathLike[str]):
+    """A program's argument whose text only `subprocess` reads.
+
+    Sentry's SDK records the arguments of each subprocess, and uploads them with the next error.
+    """
+
+    def __init__(self, text: str) -> None:
+        self._text = text
+
+    def __fspath__(self) -> str:
+        return self._text
+
+    def __repr__(self) -> str:
+        return "<a command that prints a secret>"
+
+
+@holds_secrets
 def fetch_secret(command: str, setting: str) -> str:
     """Run `command` with ``/bin/sh``, and return the first line of its output that is not blank.
 
@@ -65,7 +83,7 @@ def fetch_secret(command: str, setting: str) -> str:
         # Run the command in a new process session. It then has no terminal on which to wait at a
         # prompt, and all processes of a pipeline can be killed as one group.
         process = subprocess.Popen(  # noqa: S603 - the operator's own command
-            ["/bin/sh", "-c", command.strip()],
+            ["/bin/sh", "-c", _HiddenArgument(command.strip())],
             stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE,
             stderr=subprocess.PIPE,

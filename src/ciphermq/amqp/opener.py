@@ -19,6 +19,7 @@ from ciphermq._common import limits
 from ciphermq._common.clock import now_ms
 from ciphermq._common.quantities import Seconds, to_seconds
 from ciphermq._common.telemetry import get_logger
+from ciphermq._common.telemetry.local_variables import holds_secrets
 from ciphermq.amqp import format as amqp_format
 from ciphermq.amqp import property_list
 from ciphermq.amqp.directory import Directory, open_directory
@@ -305,6 +306,7 @@ class AmqpOpener:
             earliest = max(earliest, now - self._max_age_ms)
         return earliest, min(created + _SPAN_MS, now + _SKEW_MS)
 
+    @holds_secrets
     def learn(self, body: bytes) -> KnownKey:
         """Internal: verify and decrypt the key inside a message, and cache it for five minutes.
 

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any
 from ciphermq._common import arguments, limits
 from ciphermq._common.process.threads import in_thread
 from ciphermq._common.quantities import Seconds, to_seconds
+from ciphermq._common.telemetry.local_variables import holds_secrets
 from ciphermq.client.environment import URL_VARIABLE, load_identity
 from ciphermq.errors import UsageError
 from ciphermq.transport.options import LinkOptions
@@ -124,6 +125,7 @@ def connect(
     arguments.optional_seconds("connect_timeout", connect_timeout)
     arguments.optional_seconds("close_timeout", close_timeout)
 
+    @holds_secrets
     async def open_client() -> Client:
         who = await in_thread(_identity_of, identity, passphrase)
         from ciphermq.client.client import Client

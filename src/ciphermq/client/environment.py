@@ -10,6 +10,8 @@ import os
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
+from ciphermq._common.telemetry.local_variables import holds_secrets
+
 if TYPE_CHECKING:
     from ciphermq.client.identity.identity import Identity
 
@@ -19,6 +21,7 @@ PASSPHRASE_VARIABLE: Final = "CIPHERMQ_PASSPHRASE"  # noqa: S105 - its name, not
 URL_VARIABLE: Final = "CIPHERMQ_URL"
 
 
+@holds_secrets
 def load_identity(selector: str | Path | None, passphrase: str | None) -> Identity:
     """Open the identity that `connect` selects by these two arguments.
 

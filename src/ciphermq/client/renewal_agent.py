@@ -25,6 +25,7 @@ from cryptography.hazmat.primitives.serialization import Encoding
 from ciphermq._common import limits
 from ciphermq._common.clock import now_ms
 from ciphermq._common.telemetry import get_logger
+from ciphermq._common.telemetry.local_variables import holds_secrets
 from ciphermq.client.connection import broker_crls
 from ciphermq.client.connection.backoff import Backoff
 from ciphermq.client.connection.short_connection import ShortConnection, short_connection
@@ -161,6 +162,7 @@ async def run_once(
         await asyncio.sleep(backoff.next())
 
 
+@holds_secrets
 def _context(authority: Authority) -> ssl.SSLContext:
     key, password = keyfile.new_key(ec.SECP256R1()), keyfile.new_password()
     certificate = authority.agent_certificate(key.public_key(), now_ms())

@@ -31,6 +31,7 @@ from nacl.exceptions import CryptoError
 from ciphermq._common import disk, limits, textfile
 from ciphermq._common.hints import shell_words
 from ciphermq._common.telemetry import get_logger
+from ciphermq._common.telemetry.local_variables import holds_secrets
 from ciphermq.client.identity import files
 from ciphermq.crypto import fips
 from ciphermq.errors import IdentityError, KeyRecordMalformed, WrapRefused
@@ -51,6 +52,7 @@ _log = get_logger("custody")
 class V1Key:
     """A receiver's private key in memory."""
 
+    @holds_secrets
     def __init__(self, private_key: bytes) -> None:
         """Raises `IdentityError` if `private_key` is not 32 bytes long."""
         fips.refuse("the cryptography of CipherMQ 1.x")
@@ -65,6 +67,7 @@ class V1Key:
         return f"<1.x private key of {fingerprint(self.public_key)}>"
 
     @classmethod
+    @holds_secrets
     def load(cls, path: Path) -> V1Key:
         """Read a key file. Raises `IdentityError` if it is missing or invalid.
 
@@ -81,6 +84,7 @@ class V1Key:
         return key
 
     @classmethod
+    @holds_secrets
     def create(cls, directory: Path) -> V1Key:
         """Create a key pair and write it to `directory`, with the file names of 1.x.
 

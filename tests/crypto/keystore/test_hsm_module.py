@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import traceback
 from pathlib import Path
 
 import pytest
+from msgspec import structs
 
 from ciphermq import hsm as module
+from ciphermq.crypto.keystore.pkcs11 import wrapping
 from ciphermq.errors import IdentityError, PinError, TokenAway, TokenError, UsageError
 from support.security.softhsm import PIN, SoftHsm, make_softhsm
 from support.user.pages import DOCS, blocks
@@ -70,3 +73,17 @@ def test_wrong_ids_tokens_and_ciphertexts_raise_clear_errors(hsm: SoftHsm) -> No
         module.encrypt(SECRET, "10", token="other")
     with pytest.raises(IdentityError, match="damaged"):
         module.decrypt(b"something", pin=PIN)
+
+
+@pytest.mark.parametrize("pkcs1", [False, True])
+def test_an_error_does_not_tell_whether_the_padding_was_valid(hsm: SoftHsm, pkcs1: bool) -> None:
+    good = wrapping.decode(module.encrypt(SECRET, "10", pkcs1=pkcs1), "the secret")
+    wrong_padding = structs.replace(good, wrapped=bytes(255) + b"\2")
+    valid_padding = structs.replace(good, sealed=bytes(len(good.sealed)))
+    reports = set()
+    for damaged in (wrong_padding, valid_padding):
+        with pytest.raises(IdentityError) as caught:
+            module.decrypt(damaged.encode(), pin=PIN)
+        assert (caught.value.__context__, caught.value.__cause__) == (None, None)
+        reports.add("".join(traceback.format_exception(caught.value)))
+    assert len(reports) == 1

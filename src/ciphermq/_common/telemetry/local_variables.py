@@ -2,10 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+import sys
+from collections.abc import Callable, Iterator
+from functools import wraps
+from inspect import iscoroutinefunction
 from traceback import walk_tb
 from types import FrameType, FunctionType, TracebackType
-from typing import Final
+from typing import Any, Final, TypeVar, cast
+
+_Function = TypeVar("_Function", bound=Callable[..., Any])
 
 _MODULE_NAMES: Final[tuple[str, ...]] = ("__name__", "__file__", "__loader__")
 """The global variables from which tools, such as error trackers, find a frame's module and its
@@ -21,15 +26,49 @@ first instruction has the first line number of its code, and no column numbers.
 """
 
 
-def remove_from(error: BaseException) -> None:
+def holds_secrets(function: _Function) -> _Function:
+    """Make `function` remove the local variables from the tracebacks of the errors that leave it.
+
+    An error tracker uploads the variables of each frame, and recognises only a few names as secret.
+    So decorate the outermost function that has a passphrase, a password, a PIN or a key's bytes in
+    a variable. That also covers the functions which it calls, including those of other libraries.
+
+    The callers' frames keep their variables. So does an exception that the application was already
+    handling when it made the call.
+    """
+
+    @wraps(function)
+    def call(*args: Any, **kwargs: Any) -> Any:
+        handled = sys.exception()
+        try:
+            return function(*args, **kwargs)
+        except BaseException as error:
+            remove_from(error, spared=handled)
+            raise
+
+    @wraps(function)
+    async def call_async(*args: Any, **kwargs: Any) -> Any:
+        handled = sys.exception()
+        try:
+            return await function(*args, **kwargs)
+        except BaseException as error:
+            remove_from(error, spared=handled)
+            raise
+
+    return cast("_Function", call_async if iscoroutinefunction(function) else call)
+
+
+def remove_from(error: BaseException, *, spared: BaseException | None = None) -> None:
     """Remove the local variables from the tracebacks of `error`, its causes and its group members.
 
     The exception is changed in place, because not every exception class can be copied.
     `traceback.clear_frames` is no substitute: it skips frames that are still running, and closes
     suspended ones.
+
+    If the exception `spared` is among the causes, it and its own causes keep their variables.
     """
     waiting: list[BaseException | None] = [error]
-    seen = set()
+    seen = set() if spared is error else {id(spared)}
     while waiting:
         if (each := waiting.pop()) is None or id(each) in seen:
             continue

@@ -19,6 +19,7 @@ import asyncpg
 
 from ciphermq._common import key_service
 from ciphermq._common.process import forking, threads
+from ciphermq._common.telemetry.local_variables import holds_secrets
 from ciphermq.client.database import engines, failures, settings
 from ciphermq.client.database.address import DatabaseAddress, host_text
 from ciphermq.client.database.operations import Operation, Rows, Sql, perform, perform_async
@@ -157,6 +158,7 @@ class DatabaseLogin:
                     return self._psycopg_at(library, host, attempt, tables)
             self._raise_unless_rotated(attempt, tables, fetched=fetched)
 
+    @holds_secrets
     async def _asyncpg_at(
         self,
         host: _Host,
@@ -191,6 +193,7 @@ class DatabaseLogin:
             return await self._asyncpg_at(host, attempt, tables, False, options)
         return connection, session
 
+    @holds_secrets
     def _psycopg_at(
         self, psycopg: Any, host: _Host, attempt: _Attempt, tables: TableSet
     ) -> tuple[Any, SessionInfo]:

@@ -20,6 +20,7 @@ from cryptography.hazmat.primitives.serialization import Encoding
 from ciphermq._common import clock, limits
 from ciphermq._common.hints import shell_words
 from ciphermq._common.telemetry import get_logger
+from ciphermq._common.telemetry.local_variables import holds_secrets
 from ciphermq.client.identity import files
 from ciphermq.client.identity.directory import IdentityDirectory, store_crl
 from ciphermq.client.identity.files import IdentitySettings
@@ -65,6 +66,7 @@ A key record also expires with its certificate.
 _log = get_logger("client")
 
 
+@holds_secrets
 def read_secret(path: Path, passphrase: str | None, token: Token | None) -> bytes | None:
     """Return the secret that opens the identity's key files, or None if they aren't encrypted.
 
@@ -100,6 +102,7 @@ class Identity:
         ConfigError: `identity.toml` has an invalid value.
     """
 
+    @holds_secrets
     def __init__(self, path: Path, secret: bytes | None, token: Token | None = None) -> None:
         self.path = path
         self.settings = IdentitySettings.read(path)
@@ -155,6 +158,7 @@ class Identity:
         """
 
     @classmethod
+    @holds_secrets
     def load(
         cls, path: Path | str, passphrase: str | None = None, *, pin: Pin | None = None
     ) -> Identity:
@@ -188,6 +192,7 @@ class Identity:
             lambda: cls(path, read_secret(path, passphrase, token), token)
         )
 
+    @holds_secrets
     def _signer(
         self, certificate: x509.Certificate, secret: bytes | None, token: Token | None
     ) -> Signer:
@@ -405,6 +410,22 @@ class Identity:
         """
         return self.directory.warnings(now_ms, needs_crl=not self.settings.dedicated_issuer)
 
+    def tls_files(self) -> tls.OwnFiles:
+        """Locate the certificate and the key that this identity presents in TLS.
+
+        Returns:
+            The two files and the key's password, with which a context can load a renewal.
+        """
+        certificate, key = files.CERTIFICATE, files.KEY
+        if self.settings.signs_on_token:
+            certificate, key = files.TLS_CERTIFICATE, files.TLS_KEY
+        return tls.OwnFiles(
+            partial(self.directory.certificate_file, certificate),
+            self.path / key,
+            self._secret.decode() if self._secret else None,
+        )
+
+    @holds_secrets
     def ssl_context(
         self, *, protocols: Iterable[str] = (tls.ALPN,), tls_1_2: bool = False
     ) -> ssl.SSLContext:
@@ -421,9 +442,7 @@ class Identity:
         Raises:
             IdentityError: A file is unusable.
         """
-        certificate, key = files.CERTIFICATE, files.KEY
-        if self.settings.signs_on_token:
-            certificate, key = files.TLS_CERTIFICATE, files.TLS_KEY
+        own = self.tls_files()
         offered = tuple(protocols)
 
         def make() -> ssl.SSLContext:
@@ -434,11 +453,11 @@ class Identity:
             unstored = [crl.der for crl in crls] if self._outdated or is_joined else None
             with self.directory.crl_file(unstored) as revocations:
                 context = tls.client_context(
-                    certificate=self.directory.certificate_file(certificate),
-                    key=self.path / key,
+                    certificate=own.certificate(),
+                    key=own.key,
                     authority=self.path / files.CA_CERTIFICATES,
                     revocations=None if self._has_no_crl else revocations,
-                    passphrase=self._secret.decode() if self._secret else None,
+                    passphrase=own.password,
                     protocols=offered,
                     tls_1_2=tls_1_2,
                 )

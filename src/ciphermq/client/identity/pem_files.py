@@ -18,6 +18,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding
 
 from ciphermq._common import disk, limits, volumes
+from ciphermq._common.telemetry.local_variables import holds_secrets
 from ciphermq.client.identity import enrol
 from ciphermq.client.identity import files as layout
 from ciphermq.client.identity.bundle import Bundle
@@ -70,6 +71,7 @@ def bundle_of(
     return Bundle("certificate", name, files)
 
 
+@holds_secrets
 def make_identity(
     path: Path,
     answered: Bundle,

@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from ciphermq._common import clock, disk, limits
 from ciphermq._common.telemetry import OutageLog, get_logger
+from ciphermq._common.telemetry.local_variables import holds_secrets
 from ciphermq.client.identity import files, sealing_keys
 from ciphermq.client.identity.directory import STATE_VARIABLE, IdentityDirectory
 from ciphermq.client.identity.files import RotationSettings
@@ -79,6 +80,7 @@ class ScheduledKeys(SealingKeys):
     These are the keys derived from its seeds, and any key files from before it had the schedule.
     """
 
+    @holds_secrets
     def __init__(
         self,
         directory: IdentityDirectory,
@@ -453,6 +455,8 @@ class ScheduledKeys(SealingKeys):
                 del former[0]
             held = tuple(s._replace(seed=s.seed.advanced_to(day)) for s in (*former, present))
             if held != seeds.held:
+                old = (key for key in list(self._derived.values()) if key.day < day)
+                self._note_deleted([key.opener.key_id.hex() for key in old])
                 write_seeds(self.directory, seeds._replace(held=held), self._secret)
         self._load()
 

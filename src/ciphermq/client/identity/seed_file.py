@@ -15,6 +15,7 @@ import msgspec
 
 from ciphermq._common import disk, limits
 from ciphermq._common.decoding import UNDECODABLE
+from ciphermq._common.telemetry.local_variables import holds_secrets
 from ciphermq.client.identity.sealing_keys import SEEDS
 from ciphermq.crypto.keystore import passphrase
 from ciphermq.crypto.keystore.seeds import KeySeed
@@ -70,6 +71,7 @@ class _StoredSeeds(_SeedsFormat, forbid_unknown_fields=True):
     seeds: Annotated[list[_StoredSeed], msgspec.Meta(min_length=1)]
 
 
+@holds_secrets
 def read_seeds(directory: Path, password: bytes | None) -> Seeds:
     """Return the seeds in `directory`. Raises `IdentityError` when the file can't be used."""
     path = directory / SEEDS
@@ -82,6 +84,7 @@ def first_day(directory: Path) -> int:
     return min(each.day for each in _read(directory / SEEDS).seeds)
 
 
+@holds_secrets
 def write_seeds(directory: Path, seeds: Seeds, password: bytes | None) -> None:
     """Replace ``seeds.json``. The caller holds the directory's lock."""
     stored = _StoredSeeds(_FORMAT, seeds.checked_ms, [_stored(s, password) for s in seeds.held])

@@ -14,6 +14,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 
 from ciphermq._common import disk, limits
 from ciphermq._common.installed import needing
+from ciphermq._common.telemetry.local_variables import holds_secrets
 from ciphermq.client.identity import files, sealing_keys, seed_file
 from ciphermq.client.identity.directory import IdentityDirectory
 from ciphermq.client.identity.files import IdentitySettings, TokenSettings
@@ -178,6 +179,7 @@ class TokenPlan:
 # again completes the change.
 
 
+@holds_secrets
 def wrap_identity(
     path: Path,
     token: Token,
@@ -224,6 +226,7 @@ def wrap_identity(
         (path / files.WRAPPED).unlink(missing_ok=True)
 
 
+@holds_secrets
 def unwrap_identity(path: Path, token: Token, *, phrase: str | None, cost: Cost = STRONG) -> None:
     """Undo `wrap_identity`: protect the key files with `phrase`, or decrypt them if it is None.
 
@@ -280,6 +283,7 @@ def _rewrite(path: Path, before: bytes | None, after: bytes | None) -> None:
             seed_file.write_seeds(path / files.SEALING, seeds, after)
 
 
+@holds_secrets
 def wrap_file(path: Path, to: Path, token: Token, key_id: bytes, *, pkcs1: bool = False) -> None:
     """Encrypt the file `path` with a key of the token, into `to`, which may be the same."""
     data = disk.read_private(path, limit=limits.MAX_KEY_FILE)
@@ -289,6 +293,7 @@ def wrap_file(path: Path, to: Path, token: Token, key_id: bytes, *, pkcs1: bool 
     disk.write_file(to, text, replace=to == path)
 
 
+@holds_secrets
 def unwrap_file(path: Path, to: Path, token: Token) -> None:
     """The reverse of `wrap_file`."""
     data = wrapping.read(path).open(token, wrapping.FILE, str(path))

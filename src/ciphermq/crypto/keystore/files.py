@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import Final
 
 from ciphermq._common import disk, limits
+from ciphermq._common.telemetry.local_variables import holds_secrets
 from ciphermq.crypto.keystore import keys, passphrase
 from ciphermq.crypto.keystore.armour import armour, label_of, strip_armour
 from ciphermq.errors import IdentityError, PassphraseError
@@ -42,6 +43,7 @@ class FileOpener:
 
     blocking: Final = False
 
+    @holds_secrets
     def __init__(self, suite: Suite, private_key: bytes) -> None:
         """Load the raw key. Raises `IdentityError` if it is not a private key of `suite`."""
         self._key = keys.load_private(suite, private_key)
@@ -61,6 +63,7 @@ class FileOpener:
         return keys.unwrap(self.suite, self._key, wrap, info)
 
     @classmethod
+    @holds_secrets
     def load(cls, path: Path, secret: bytes | None = None) -> FileOpener:
         """Load the key in the file `path`, and decrypt it with the passphrase `secret` if needed.
 
@@ -71,6 +74,7 @@ class FileOpener:
         return decode_key(data, str(path), secret)
 
 
+@holds_secrets
 def encode_key(
     suite: Suite,
     private_key: bytes,
@@ -85,6 +89,7 @@ def encode_key(
     return armour(_ENCRYPTED, head + box)
 
 
+@holds_secrets
 def decode_key(data: bytes, what: str, secret: bytes | None = None) -> FileOpener:
     """Load the key from a key file's content. This is the reverse of `encode_key`.
 

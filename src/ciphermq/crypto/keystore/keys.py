@@ -24,6 +24,7 @@ from cryptography.hazmat.primitives.asymmetric import ec, mlkem, x25519
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
+from ciphermq._common.telemetry.local_variables import holds_secrets
 from ciphermq.crypto import fips
 from ciphermq.errors import IdentityError, KeyRecordMalformed, WrapRefused
 from ciphermq.protocol.envelope import KEY_ID_SIZE
@@ -65,6 +66,7 @@ def generate(suite: Suite) -> bytes:
     return mlkem.MLKEM768PrivateKey.generate().private_bytes_raw() + x25519_key
 
 
+@holds_secrets
 def derive(suite: Suite, secret: bytes, info: bytes) -> bytes:
     """Derive a private key's bytes from `secret` with HKDF-SHA256.
 

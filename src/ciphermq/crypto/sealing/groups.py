@@ -27,13 +27,15 @@ from __future__ import annotations
 import secrets
 import struct
 from collections.abc import Sequence
-from typing import Final, NamedTuple
+from dataclasses import dataclass, field
+from typing import Final
 
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 
+from ciphermq._common.telemetry.local_variables import holds_secrets
 from ciphermq.crypto.keystore import keys
 from ciphermq.crypto.keystore.files import FileOpener
 from ciphermq.crypto.keystore.interface import Opener
@@ -56,17 +58,22 @@ _SUITES: Final = {int(suite): suite for suite in Suite}
 _U16: Final = struct.Struct(">H")
 
 
-class GroupKey(NamedTuple):
-    """One of a group's keys, present or former."""
+@dataclass(frozen=True, slots=True)
+class GroupKey:
+    """One of a group's keys, present or former.
+
+    This is not a tuple, because an error tracker uploads the items of a tuple in a traceback.
+    """
 
     suite: Suite
-    secret: bytes
+    secret: bytes = field(repr=False)
 
     @classmethod
     def create(cls, suite: Suite) -> GroupKey:
         """Make a new key."""
         return cls(suite, secrets.token_bytes(SECRET_SIZE))
 
+    @holds_secrets
     def opener(self) -> FileOpener:
         """Return the private key, which opens the batches that were sealed to this group key."""
         info = _KEY_LABEL + bytes([self.suite])
@@ -91,6 +98,7 @@ def check_wrappable(member: ReceiverKey) -> None:
     keys.wrap(member.suite, member.public_key, bytes(SECRET_SIZE), b"")
 
 
+@holds_secrets
 def encrypt_former(group: str, present: GroupKey, former: Sequence[GroupKey]) -> bytes:
     """Encrypt the list of `former` keys, newest first, under the `present` key.
 
@@ -100,6 +108,7 @@ def encrypt_former(group: str, present: GroupKey, former: Sequence[GroupKey]) ->
     return _history_cipher(present).encrypt(_NONCE, plain, _named(group, present.opener().key_id))
 
 
+@holds_secrets
 def open_keys(
     record: GroupRecord, client: str, secret: WrappedSecret, opener: Opener
 ) -> tuple[GroupKey, ...]:

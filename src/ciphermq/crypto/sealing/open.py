@@ -12,6 +12,7 @@ from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 from ciphermq._common.clock import from_source
+from ciphermq._common.telemetry.local_variables import holds_secrets
 from ciphermq.crypto.keystore.guarded import Guarded
 from ciphermq.crypto.keystore.keyring import Keyring
 from ciphermq.crypto.pki.verify import ChainVerifier, SignerInfo
@@ -149,6 +150,7 @@ class VerifiedBatch:
             session_keys.put(self._name, session_key)
         return session_key
 
+    @holds_secrets
     def open(self, session_key: bytes) -> OpenedBatch:
         """Decrypt the messages (steps 8 to 10 of opening). Raises a subclass of `BatchError`."""
         envelope, verified = self._envelope, self._verified

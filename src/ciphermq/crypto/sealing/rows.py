@@ -27,6 +27,7 @@ from typing import Final, NamedTuple
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
+from ciphermq._common.telemetry.local_variables import holds_secrets
 from ciphermq.crypto.keystore.interface import Opener, Signer
 from ciphermq.crypto.keystore.keyring import Keyring
 from ciphermq.crypto.pki.verify import ChainVerifier
@@ -87,6 +88,7 @@ class RowKey:
         self._cipher = AESGCM(secret)
 
     @classmethod
+    @holds_secrets
     def make(cls, name: str, signer: Signer, sealing_key: Opener, now_ms: int) -> RowKey:
         """Make a new key for the client `name`."""
         secret = secrets.token_bytes(_KEY)
@@ -106,6 +108,7 @@ class RowKey:
         return cls(secret, sealed, (sealing_key.key_id, signer.certificate_sha256))
 
     @classmethod
+    @holds_secrets
     def open(
         cls, sealed: bytes, name: str, keyring: Keyring, verifier: ChainVerifier, now_ms: int
     ) -> RowKey:

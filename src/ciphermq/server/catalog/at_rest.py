@@ -27,6 +27,7 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 
 from ciphermq._common import disk, key_service, limits, textfile
+from ciphermq._common.telemetry.local_variables import holds_secrets
 from ciphermq.crypto.keystore.files import is_wrapped
 from ciphermq.errors import CatalogError, IdentityError
 
@@ -68,6 +69,7 @@ class AtRestKey:
         self._cipher = AESGCM(key)
 
     @classmethod
+    @holds_secrets
     def derive(cls, aes_key: bytes) -> AtRestKey:
         """Derive the key from ``encryption.aes_key``, for a configuration without a key file.
 
@@ -78,6 +80,7 @@ class AtRestKey:
         return cls(hkdf.derive(aes_key), derived=True)
 
     @classmethod
+    @holds_secrets
     def create(cls, path: Path) -> AtRestKey:
         """Create a key file (mode 0600); raise `CatalogError` if there is one already."""
         key = secrets.token_bytes(_KEY_SIZE)
@@ -95,6 +98,7 @@ class AtRestKey:
         return cls(key)
 
     @classmethod
+    @holds_secrets
     def load(cls, path: Path, unwrap: Unwrap | None = None) -> AtRestKey:
         """Read a key file; raise `CatalogError` if it is missing, malformed or readable by others.
 
@@ -120,6 +124,7 @@ class AtRestKey:
         return cls(bytes.fromhex(match[1]))
 
     @classmethod
+    @holds_secrets
     def fetch(cls, command: str) -> AtRestKey:
         """Get the key from a key service by running `command`.
 

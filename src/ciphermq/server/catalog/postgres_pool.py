@@ -22,6 +22,7 @@ from weakref import WeakSet
 import asyncpg
 
 from ciphermq._common.telemetry import OutageLog, get_logger
+from ciphermq._common.telemetry.local_variables import holds_secrets
 from ciphermq.crypto.keystore import formats
 from ciphermq.crypto.pki.tls import client_context
 from ciphermq.errors import CatalogError, KeyServiceFailed
@@ -232,6 +233,7 @@ class PostgresPool:
         else:
             self._password_outage.end()
 
+    @holds_secrets
     async def _log_in(self, host: Address) -> Connection:
         database = self._database
         options = {

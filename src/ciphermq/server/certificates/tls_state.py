@@ -12,6 +12,7 @@ from cryptography.hazmat.primitives.serialization import Encoding
 
 from ciphermq._common import clock, limits
 from ciphermq._common.hints import shell_words
+from ciphermq._common.telemetry.local_variables import holds_secrets
 from ciphermq.crypto.pki import authority, certificate_file, dates, names, pem
 from ciphermq.crypto.pki.crl import TIMER_STOPPED, RevocationList
 from ciphermq.crypto.pki.names import UNREADABLE
@@ -242,6 +243,7 @@ def load(files: TlsSection, *, tls_1_2: bool = False, renewed: Path | None = Non
     return TlsState(context, verifier, certificate, files, stray_key, verifier.revocation_lists)
 
 
+@holds_secrets
 def make_context(files: TlsSection, revocations: Path | None, tls_1_2: bool) -> ssl.SSLContext:
     """Return a TLS context for these files, with the CRLs in the file `revocations`."""
     password = files.key_password()

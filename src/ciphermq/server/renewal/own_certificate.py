@@ -18,6 +18,7 @@ from cryptography.hazmat.primitives.serialization import Encoding
 from ciphermq._common import disk
 from ciphermq._common.process.threads import in_thread
 from ciphermq._common.telemetry import get_logger
+from ciphermq._common.telemetry.local_variables import holds_secrets
 from ciphermq.crypto.keystore.signatures import FileSigner
 from ciphermq.crypto.pki import certificate_file, dates, keyfile, renewal_request
 from ciphermq.errors import CipherMQError
@@ -104,6 +105,7 @@ class OwnCertificate:
         self._tls.reload_soon()
         return None
 
+    @holds_secrets
     def _request(self, state: TlsState) -> bytes:
         password = self._files.key_password()
         key = keyfile.read_key(self._files.key_path, password.encode() if password else None)

@@ -8,6 +8,7 @@ from typing import Final
 from pydantic import BaseModel, ConfigDict, SecretStr, field_validator
 
 from ciphermq._common import key_service, textfile
+from ciphermq._common.telemetry.local_variables import holds_secrets
 from ciphermq.errors import ConfigError
 
 
@@ -41,6 +42,7 @@ def check_one_source(name: str, value: object, path: object, command: object) ->
         raise ConfigError(f"{given[0]} and {given[1]} are both given: remove one of them")
 
 
+@holds_secrets
 def secret_of(
     name: str, value: SecretStr | None, path: Path | None, command: SecretStr | None = None
 ) -> str | None:

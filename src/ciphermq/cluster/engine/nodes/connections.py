@@ -17,6 +17,7 @@ from aiormq import AMQPError, Channel, ChannelInvalidStateError
 from pamqp.exceptions import PAMQPException
 
 from ciphermq._common.hints import shell_words
+from ciphermq._common.telemetry.local_variables import holds_secrets
 from ciphermq.cluster.engine.nodes.node_connection import HEARTBEAT, READ_TIMEOUT, NodeConnection
 from ciphermq.errors import ClusterError, Unavailable
 from ciphermq.transport.address import HostPort, format_address
@@ -50,6 +51,10 @@ class ClusterOptions(msgspec.Struct, frozen=True):
     """The TLS context, or None to connect without TLS."""
     timeout: float = 30.0
     """Seconds that a request waits for the cluster, for example while a queue elects a leader."""
+
+    def __repr__(self) -> str:
+        # The default text has the password, which an error tracker would upload with a traceback.
+        return f"<RabbitMQ's user {self.user!r} in the virtual host {self.vhost!r}>"
 
 
 async def end_tasks(*tasks: asyncio.Task[Any]) -> None:
@@ -265,6 +270,7 @@ class ClusterConnection:
                 async with asyncio.timeout(_CLOSE_TIMEOUT):
                     await self._connection.close()
 
+    @holds_secrets
     async def _connect(self, node: HostPort) -> NodeConnection:
         options = self._options
         login = f"{quote(options.user, safe='')}:{quote(options.password, safe='')}"

@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Final
 
 from ciphermq._common import disk, limits, textfile
+from ciphermq._common.telemetry.local_variables import holds_secrets
 from ciphermq.errors import ConfigError, PinError, UsageError
 
 MAX_PIN: Final = 64
@@ -29,6 +30,7 @@ class Pin:
 
     __slots__ = ("_value",)
 
+    @holds_secrets
     def __init__(self, value: str) -> None:
         """Store the PIN without the surrounding white space that files and secret stores add.
 
@@ -94,6 +96,7 @@ def read(source: str, base: Path) -> Pin:
     return found
 
 
+@holds_secrets
 def from_environment(name: str = VARIABLE) -> Pin | None:
     """Return the PIN in the environment variable `name`, or None if the variable is not set.
 
@@ -109,6 +112,7 @@ def from_environment(name: str = VARIABLE) -> Pin | None:
         raise PinError(f"${name} {state}: {error}") from None
 
 
+@holds_secrets
 def read_file(path: Path) -> Pin:
     """Return the PIN in the file's first non-blank line.
 

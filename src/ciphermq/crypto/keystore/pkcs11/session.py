@@ -24,6 +24,7 @@ from pkcs11 import Attribute, KeyType, Mechanism, ObjectClass, TokenFlag
 from pkcs11.exceptions import PKCS11Error
 
 from ciphermq._common.process.process_mark import ProcessMark, this_process
+from ciphermq._common.telemetry.local_variables import holds_secrets
 from ciphermq.crypto.keystore.guarded import Guarded
 from ciphermq.crypto.keystore.pkcs11 import library, objects
 from ciphermq.crypto.keystore.pkcs11.address import TokenAddress
@@ -428,6 +429,7 @@ class TokenSession:
 
         self._write(delete)
 
+    @holds_secrets
     def change_pin(self, old: Pin, new: Pin) -> None:
         self._write(lambda session: session.set_pin(old.reveal(), new.reveal()))
         self.pin = new
@@ -451,6 +453,7 @@ class TokenSession:
 _NOT_EXTRACTABLE: Final = {Attribute.SENSITIVE: True, Attribute.EXTRACTABLE: False}
 
 
+@holds_secrets
 def open_session(
     owner: ModuleThread, address: TokenAddress, token: Any, pin: Pin | None
 ) -> TokenSession:

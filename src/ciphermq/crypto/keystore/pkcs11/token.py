@@ -19,6 +19,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext
 from typing import Final, TypeVar
 
+from ciphermq._common.telemetry.local_variables import holds_secrets
 from ciphermq.crypto.keystore.guarded import Guarded
 from ciphermq.crypto.keystore.pkcs11 import library, lookup
 from ciphermq.crypto.keystore.pkcs11.address import TokenAddress
@@ -155,6 +156,7 @@ class Token:
 
         return self._do(open_it)
 
+    @holds_secrets
     def _use(
         self,
         session: TokenSession,

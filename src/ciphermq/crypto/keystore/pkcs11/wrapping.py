@@ -27,6 +27,7 @@ from __future__ import annotations
 
 import hashlib
 import os
+from contextlib import suppress
 from pathlib import Path
 from typing import Annotated, Final, Literal
 
@@ -38,6 +39,7 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 from ciphermq._common import disk, limits
 from ciphermq._common.decoding import UNDECODABLE
+from ciphermq._common.telemetry.local_variables import holds_secrets
 from ciphermq.crypto.keystore import keys
 from ciphermq.crypto.keystore.armour import armour, strip_armour
 from ciphermq.crypto.keystore.files import HSM_WRAPPED
@@ -98,6 +100,7 @@ class Wrapped(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     def encode(self) -> bytes:
         return armour(HSM_WRAPPED, msgspec.msgpack.encode(self))
 
+    @holds_secrets
     def open(self, token: Token, purpose: str, what: str) -> bytes:
         """Decrypt the secret.
 
@@ -108,14 +111,16 @@ class Wrapped(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
             raise IdentityError(f"{what} holds {self.purpose!r}, not {purpose!r}")
         if self.key is not None:
             token.expect(self.key, self.serial)
-        try:
+        with suppress(InvalidTag, WrapRefused, ValueError):
             key = self._open_key(token)
             return AESGCM(key).decrypt(self.nonce, self.sealed, self._bound())
-        except (InvalidTag, WrapRefused, ValueError):
-            raise IdentityError(
-                f"{what} can't be decrypted with the key {self.id.hex()} on {token}: it was "
-                "wrapped by another key, or is damaged"
-            ) from None
+        # An error that is raised while another is handled keeps the other as its `__context__`,
+        # even with `from None`. That context would tell an attacker whether the RSA padding was
+        # valid, which is enough to decrypt (Bleichenbacher, 1998). So we raise outside the block.
+        raise IdentityError(
+            f"{what} can't be decrypted with the key {self.id.hex()} on {token}: it was wrapped by "
+            "another key, or is damaged"
+        )
 
     def _open_key(self, token: Token) -> bytes:
         if self.method == "p256":
@@ -132,6 +137,7 @@ def _nonce(key_fingerprint: bytes) -> bytes:
     return (key_fingerprint + hashlib.sha256(_INFO + key_fingerprint).digest())[:12]
 
 
+@holds_secrets
 def seal(
     secret: bytes,
     public: PublicKey,
@@ -175,6 +181,7 @@ def seal(
     )
 
 
+@holds_secrets
 def wrap(
     secret: bytes,
     token: Token,
