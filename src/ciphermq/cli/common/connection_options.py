@@ -10,6 +10,7 @@ from typing import Annotated, Any, Final, NamedTuple
 
 import typer
 
+from ciphermq.cli.common import unused_options
 from ciphermq.cli.common.options import (
     AdministratorOption,
     HomeOption,
@@ -81,7 +82,9 @@ def with_access(
     @functools.wraps(command)
     def wrapper(**given: Any) -> None:
         access = _connection_options(**{name: given.pop(name) for name in options})
-        command(access, **given)
+        secrets = {"--passphrase-file": access.passphrase_file, "--pin-file": access.pin_file}
+        with unused_options.warning_unless_keys_are_opened(secrets):
+            command(access, **given)
 
     keyword = inspect.Parameter.KEYWORD_ONLY
     wrapper.__signature__ = signature.replace(  # type: ignore[attr-defined]

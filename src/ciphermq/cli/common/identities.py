@@ -149,6 +149,24 @@ def _warn_of_slow_clock(crls: list[RevocationList]) -> None:
         )
 
 
+def check_new_key_is_encrypted(
+    path: Path, file: Path | None, *, given: passphrases.Given = passphrases.given_passphrase
+) -> None:
+    """Object to a passphrase for a new key of the identity in `path`, if it is not encrypted.
+
+    All key files of an identity share one password, so a new key can't be encrypted on its own.
+    """
+    from ciphermq.client.identity import files
+
+    if not any((path / name).exists() for name in (files.WRAPPED, files.HSM_WRAPPED)):
+        passphrases.check_unencrypted_key(
+            file,
+            f"the identity in {path} has no passphrase, so its new key is not encrypted either",
+            "Leave out the option, or make a new identity with a passphrase",
+            given=given,
+        )
+
+
 def check_new(path: Path) -> Path:
     """Return `path`, or raise `UsageError` if it exists.
 
@@ -170,6 +188,11 @@ def write_new(path: Path, data: bytes) -> None:
     except FileExistsError:
         check_new(path)
         raise
+    if path == Path("-"):
+        typer.echo(
+            f"warning: wrote a file named - ({path.absolute()}), and nothing to standard output",
+            err=True,
+        )
 
 
 def describe(path: Path) -> dict[str, Any]:

@@ -13,7 +13,9 @@ from typing import Annotated, Final, TypeVar
 import typer
 
 from ciphermq._common import key_service, textfile
+from ciphermq._common.telemetry.local_variables import holds_secrets
 from ciphermq._common.terminal import can_ask
+from ciphermq.cli.common import unused_options
 from ciphermq.cli.common.options import PASSPHRASE_VARIABLE
 from ciphermq.errors import PassphraseError, SecretDamaged
 
@@ -100,17 +102,17 @@ def existing(
 ) -> str | None:
     """Return the passphrase that opens `what`, or None if it is not `needed`."""
     if not needed:
+        warn_if_given(file, what, given=given)
         return None
     phrase = given(file)
     if phrase is not None:
         return phrase
     # This command also opens the CA, and `--passphrase-file` gives the CA's passphrase. So if there
     # is no terminal to ask at, the error must name the identity's own option and variable.
-    if given is given_for_identity:
-        return _ask(f"Passphrase of {what}", "--identity-passphrase-file", IDENTITY_VARIABLE)
-    return _ask(f"Passphrase of {what}")
+    return _ask(f"Passphrase of {what}", *_names_of(given))
 
 
+@holds_secrets
 def unlock(
     file: Path | None, what: str, open_with: Callable[[str | None], _T], *, needed: bool
 ) -> _T:
@@ -121,6 +123,8 @@ def unlock(
     A user who mistypes the passphrase is asked again. A wrong passphrase from a file or the
     environment fails at once, because a retry would read the same value.
     """
+    if not needed:
+        warn_if_given(file, what)
     phrase = given_passphrase(file) if needed else None
     if needed and phrase is None:
         for _ in range(_ATTEMPTS - 1):
@@ -139,6 +143,42 @@ def unlock(
             raise
         cause = str(error).removesuffix(": try again")
         raise PassphraseError(f"{cause}: it is from {_source(file)}") from None
+
+
+def warn_if_given(file: Path | None, what: str, *, given: Given = given_passphrase) -> None:
+    """Warn if the user has given the passphrase `file` for `what`, which needs no passphrase."""
+    if file is not None:
+        unused_options.warn(_names_of(given)[0], f"no passphrase protects {what}")
+
+
+def check_unencrypted_key(
+    file: Path | None, reason: str, remedy: str, *, given: Given = given_passphrase
+) -> None:
+    """Object to a passphrase before a command writes a key that it can't encrypt, for `reason`.
+
+    Raises `UsageError` if the passphrase is in a `file`. A variable gets only a warning.
+    """
+    option, variable = _names_of(given)
+    if file is not None:
+        raise unused_options.refusal(option, reason, remedy)
+    for name in (variable, f"{variable}_COMMAND"):
+        if os.environ.get(name, "").strip():
+            unused_options.warn(name, reason)
+
+
+def refuse_both(file: Path | None, *, no_passphrase: bool, given: Given = given_passphrase) -> None:
+    """Raise `UsageError` if ``--no-passphrase`` would override the new passphrase in `file`."""
+    if file is not None and no_passphrase:
+        raise unused_options.refusal(
+            _names_of(given)[0], "--no-passphrase is given too", "Leave out one of the two"
+        )
+
+
+def _names_of(given: Given) -> tuple[str, str]:
+    """Return the option and the variable that the function `given` reads."""
+    if given is given_for_identity:
+        return "--identity-passphrase-file", IDENTITY_VARIABLE
+    return "--passphrase-file", PASSPHRASE_VARIABLE
 
 
 def _source(file: Path | None) -> str:
@@ -163,6 +203,17 @@ def new(file: Path | None, what: str, *, given: Given = given_passphrase) -> str
     """Return a new passphrase for `what`, or None if none is given or typed."""
     phrase = given(file)
     return phrase if phrase is not None else _ask_optional(what)
+
+
+def replacement(file: Path | None, what: str) -> str:
+    """Return the passphrase that replaces the current one of `what`, from `file` or a prompt."""
+    if file is not None:
+        return read_passphrase_file(file)
+    if not can_ask():
+        raise PassphraseError(
+            f"new passphrase for {what}: there is no terminal; give it with --new-passphrase-file"
+        )
+    return _refuse_pasted_command(_ask(f"New passphrase for {what}", confirm=True))
 
 
 def warn_unprotected(keys: str) -> None:

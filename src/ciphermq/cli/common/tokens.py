@@ -2,20 +2,26 @@
 
 from __future__ import annotations
 
+import os
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING, Annotated, Final, NamedTuple
 
 import typer
 
 from ciphermq._common.terminal import can_ask
+from ciphermq.cli.common import unused_options
 from ciphermq.errors import PinError, UsageError
 
 if TYPE_CHECKING:
+    from ciphermq.client.identity.files import TokenSettings
     from ciphermq.client.identity.tokens import TokenPlan
     from ciphermq.crypto.keystore.pkcs11.address import TokenAddress
     from ciphermq.crypto.keystore.pkcs11.pin import Pin
     from ciphermq.crypto.keystore.pkcs11.token import Token
     from ciphermq.crypto.keystore.pkcs11.wrapping import Wrapped
+    from ciphermq.protocol.suites import Suite
+
+_MODULE_VARIABLE: Final = "CIPHERMQ_PKCS11_MODULE"
 
 PinFileOption = Annotated[
     Path | None,
@@ -30,7 +36,7 @@ ModuleOption = Annotated[
     Path | None,
     typer.Option(
         "--module",
-        envvar="CIPHERMQ_PKCS11_MODULE",
+        envvar=_MODULE_VARIABLE,
         help="The PKCS#11 module, a shared object.  [default: the only one that shows the token]",
         show_default=False,
     ),
@@ -87,6 +93,47 @@ Pkcs1Option = Annotated[
 ]
 
 
+class TokenOptions(NamedTuple):
+    """The options that put the keys of a new identity on a hardware token."""
+
+    token: str | None
+    key: str | None
+    signing_key: str | None
+    module: Path | None
+    pin_file: Path | None
+    pin_source: str
+
+    def given_for_login(self) -> dict[str, object]:
+        """Return the options on the command line that say how to reach a token and log in."""
+        options = {
+            "--module": explicit_module(self.module),
+            "--pin-file": self.pin_file,
+            "--pin-source": explicit_pin_source(self.pin_source),
+        }
+        return {option: value for option, value in options.items() if value is not None}
+
+
+def explicit_module(module: Path | None) -> Path | None:
+    """Return the value of ``--module``, or None if it is only inherited from the environment."""
+    return None if module == Path(os.environ.get(_MODULE_VARIABLE, "")) else module
+
+
+def explicit_pin_source(pin_source: str) -> str | None:
+    """Return the value of ``--pin-source``, or None if it is the default."""
+    from ciphermq.crypto.keystore.pkcs11.pin import PROMPT
+
+    return None if pin_source == PROMPT else pin_source
+
+
+def warn_of_other_settings(held: TokenSettings, module: Path | None, pin_source: str) -> None:
+    """Warn if ``--module`` or ``--pin-source`` differs from an identity's settings, which win."""
+    module = explicit_module(module)
+    if module is not None and module.resolve() != Path(held.module).resolve():
+        unused_options.warn("--module", f"identity.toml names the module {held.module}")
+    if explicit_pin_source(pin_source) not in {None, held.pin}:
+        unused_options.warn("--pin-source", f"identity.toml names the source {held.pin}")
+
+
 def pin(file: Path | None, what: str) -> Pin:
     """Return the PIN of the token `what`, from `file`, the environment or a prompt."""
     from ciphermq.crypto.keystore.pkcs11 import pin as sources
@@ -113,7 +160,11 @@ def identity_pin(path: Path, file: Path | None) -> Pin | None:
     from ciphermq.crypto.keystore.pkcs11.pin import PROMPT
 
     settings = IdentitySettings.read(path)
-    if settings.token is None or (file is None and settings.token.pin != PROMPT):
+    if settings.token is None:
+        reason = f"the identity {settings.name!r} uses no hardware token"
+        unused_options.warn_of({"--pin-file": file}, reason)
+        return None
+    if file is None and settings.token.pin != PROMPT:
         return None
     return pin(file, str(settings.token.address()))
 
@@ -146,24 +197,38 @@ def open_token(
     return Token(address, pin(pin_file, str(address)))
 
 
-def plan(
-    module: Path | None,
-    token: str | None,
-    pin_file: Path | None,
-    key: str | None,
-    signing_key: str | None,
-    pin_source: str,
-) -> TokenPlan | None:
-    """Plan which keys of a new identity go on a token. Return None if no token is named."""
+def plan(options: TokenOptions, suite: Suite | None) -> TokenPlan | None:
+    """Plan which keys of a new identity go on a token. Return None if no token is named.
+
+    Raises `UsageError` if the keys would be less protected than `options` or `suite` ask.
+    """
     from ciphermq.client.identity.tokens import TokenPlan
     from ciphermq.crypto.keystore.pkcs11 import discovery
     from ciphermq.crypto.keystore.pkcs11.pin import check_source
+    from ciphermq.protocol.suites import Suite
 
+    token, key, signing_key, module, pin_file, pin_source = options
     if token is None:
         for option, value in (("--key", key), ("--signing-key", signing_key)):
             if value is not None:
                 raise UsageError(f"{option} names a key on a token: give the token with --token")
+        if given := options.given_for_login():
+            raise unused_options.refusal(
+                next(iter(given)),
+                "no token is named, so the keys would be written to files",
+                "Give the token with --token",
+            )
         return None
+    only_p256 = f"a key on a token always has the suite {Suite.P256.name}"
+    if suite is Suite.MLKEM768_X25519:
+        raise unused_options.refusal(
+            "--suite",
+            f"{only_p256}, which is not post-quantum",
+            "Leave out --suite, or leave out --token and protect the key files with `ciphermq hsm "
+            "wrap`",
+        )
+    if suite not in {None, Suite.P256}:
+        unused_options.warn("--suite", only_p256)
     check_source(pin_source, "--pin-source")
     signing_id = (
         discovery.key_id(signing_key) if signing_key not in {None, "new"} and signing_key else None

@@ -23,7 +23,7 @@ from ciphermq.cli.common.identities import (
 from ciphermq.cli.common.options import HomeOption, JsonOption, home_directory
 from ciphermq.cli.common.output import print_fields, print_json
 from ciphermq.cli.extensions import add_command, command_of
-from ciphermq.cli.identities import renewal, revocation
+from ciphermq.cli.identities import passphrase, renewal, revocation
 from ciphermq.cli.identities.crl_distribution import distributing_crl
 from ciphermq.errors import AuthorityError, CertificateError, UsageError
 
@@ -303,6 +303,7 @@ def adopt(
     from ciphermq.crypto.pki.authority import Authority
     from ciphermq.deployment import Deployment
 
+    passphrases.refuse_both(passphrase_file, no_passphrase=no_passphrase)
     deployment = Deployment(home_directory(home))
     try:
         found = x509.load_pem_x509_certificate(certificate.read_bytes())
@@ -310,9 +311,9 @@ def adopt(
         why = formats.explain(certificate) or f": {error}"
         raise AuthorityError(f"{certificate} can't be read as a certificate{why}") from error
     opened = keyfile.read_key(key, None)
-    passphrase = None if no_passphrase else passphrases.new_for_ca(passphrase_file)
+    phrase = None if no_passphrase else passphrases.new_for_ca(passphrase_file)
     try:
-        Authority.adopt(deployment.ca, found, opened, passphrase=passphrase, now_ms=now_ms())
+        Authority.adopt(deployment.ca, found, opened, passphrase=phrase, now_ms=now_ms())
     except FileExistsError as error:
         raise AuthorityError(f"{deployment.ca} exists already and is not empty") from error
     files = [deployment.ca / name for name in ("ca.crt", "ca.key", "crl.pem")]
@@ -367,6 +368,7 @@ group.command()(revocation.crl)
 group.command()(renewal.enrol)
 group.command()(renewal.renew)
 group.command()(server)
+group.command("passphrase")(passphrase.of_ca)
 group.command()(usage)
 group.command()(status)
 add_command(group, command_of("v1", "ca make"))

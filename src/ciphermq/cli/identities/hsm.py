@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import os
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import typer
 
-from ciphermq.cli.common import passphrases, tokens
+from ciphermq.cli.common import passphrases, tokens, unused_options
 from ciphermq.cli.common.identities import NoPassphraseOption, check_new
 from ciphermq.cli.common.options import (
     HomeOption,
@@ -30,6 +30,8 @@ from ciphermq.errors import UsageError
 if TYPE_CHECKING:
     from ciphermq.crypto.keystore.pkcs11.session import KeyInfo
     from ciphermq.crypto.keystore.pkcs11.token import Token
+
+_RSA_BITS: Final = 3072
 
 _FileArgument = Annotated[
     Path | None,
@@ -76,6 +78,8 @@ def list_(
     keys = None
     if token is not None:
         keys = tokens.open_token(module, token, pin_file).private_keys()
+    else:
+        unused_options.warn_of({"--pin-file": pin_file}, "keys are listed only with --token")
     if as_json:
         print_json(
             {
@@ -148,7 +152,15 @@ def make_key(
     sign: Annotated[
         bool, typer.Option("--sign", help="A P-256 key that signs: for a certificate.")
     ] = False,
-    bits: Annotated[int, typer.Option(min=2048, max=4096, help="The size of an RSA key.")] = 3072,
+    bits: Annotated[
+        int | None,
+        typer.Option(
+            min=2048,
+            max=4096,
+            help=f"The size of an RSA key.  [default: {_RSA_BITS}]",
+            show_default=False,
+        ),
+    ] = None,
     key_id: Annotated[
         str | None,
         typer.Option("--id", metavar="ID", help="In hexadecimal.  [default: a random one]"),
@@ -167,8 +179,9 @@ def make_key(
     chosen = discovery.key_id(key_id) if key_id is not None else None
     opened_token = tokens.open_token(module, token, pin_file)
     if kind == "rsa":
-        made = opened_token.make_rsa(label, bits, key_id=chosen)
+        made = opened_token.make_rsa(label, bits or _RSA_BITS, key_id=chosen)
     else:
+        unused_options.warn_of({"--bits": bits}, "the key is P-256. For RSA, give --type rsa")
         made = opened_token.make_p256(label, may=("sign" if sign else "derive",), key_id=chosen)
     about = next(each for each in opened_token.private_keys() if each.id == made.hex())
     if as_json:
@@ -206,13 +219,20 @@ def wrap(
     chosen = discovery.key_id(key_id)
     if identity is not None:
         path = lookup.find_for_client(identity, home)
-        opened_token = _token_of(path, module, token, pin_file)
+        opened_token = _token_of(path, module, token, pin_file, pin_source)
         needed = (path / files.WRAPPED).exists()
         phrase = passphrases.existing(passphrase_file, f"the private keys in {path}", needed=needed)
         wrap_identity(path, opened_token, chosen, phrase=phrase, pin_source=pin_source, pkcs1=pkcs1)
         done = path
     else:
         assert file is not None  # noqa: S101 - `_target_identity` has checked it
+        unused_options.warn_of(
+            {
+                "--passphrase-file": passphrase_file,
+                "--pin-source": tokens.explicit_pin_source(pin_source),
+            },
+            "it is only for --identity",
+        )
         opened_token = tokens.open_token(module, token, pin_file)
         done = check_new(out) if out is not None else file
         wrap_file(file, done, opened_token, chosen, pkcs1=pkcs1)
@@ -242,9 +262,13 @@ def unwrap(
     from ciphermq.crypto.keystore.pkcs11.wrapping import read
 
     identity = _target_identity(file, identity, out)
+    passphrases.refuse_both(passphrase_file, no_passphrase=no_passphrase)
     if identity is not None:
         path = lookup.find_for_client(identity, home)
         opened_token = _token_of(path, module, None, pin_file)
+        address = opened_token.address
+        if token not in {None, address.label, address.serial}:
+            unused_options.warn("--token", f"identity.toml names {address}")
         phrase = None
         if not no_passphrase:
             phrase = passphrases.new(passphrase_file, f"the keys of {path.name!r}")
@@ -252,6 +276,12 @@ def unwrap(
         done, state = path, "not encrypted" if phrase is None else "under its passphrase"
     else:
         assert file is not None  # noqa: S101 - `_target_identity` has checked it
+        if passphrase_file is not None:
+            raise unused_options.refusal(
+                "--passphrase-file",
+                f"only an identity can have a passphrase, so {file} would be left unencrypted",
+                "Leave out the option",
+            )
         opened_token = tokens.open_token(module, token, pin_file, wrapped=read(file))
         done, state = check_new(out) if out is not None else file, "not encrypted"
         unwrap_file(file, done, opened_token)
@@ -261,7 +291,13 @@ def unwrap(
     print(f"{done} is now {state}.")
 
 
-def _token_of(path: Path, module: Path | None, token: str | None, pin_file: Path | None) -> Token:
+def _token_of(
+    path: Path,
+    module: Path | None,
+    token: str | None,
+    pin_file: Path | None,
+    pin_source: str = "prompt",
+) -> Token:
     """Open the token of the identity in `path`, or another token if `token` names one."""
     from ciphermq.client.identity.files import IdentitySettings
     from ciphermq.client.identity.tokens import open_token
@@ -269,6 +305,7 @@ def _token_of(path: Path, module: Path | None, token: str | None, pin_file: Path
     held = IdentitySettings.read(path).token
     if held is None or token not in {None, held.label, held.serial}:
         return tokens.open_token(module, token, pin_file)
+    tokens.warn_of_other_settings(held, module, pin_source)
     return open_token(path, held, tokens.pin(pin_file, str(held.address())))
 
 

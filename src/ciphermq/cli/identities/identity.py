@@ -24,7 +24,7 @@ from ciphermq.cli.common.identities import (
 )
 from ciphermq.cli.common.options import HomeOption, JsonOption, complete_identities, home_directory
 from ciphermq.cli.common.output import print_fields, print_json, print_table
-from ciphermq.cli.identities import manual_renewal, transfer
+from ciphermq.cli.identities import manual_renewal, passphrase, transfer
 from ciphermq.cli.identities.crl_distribution import distributing_crl
 from ciphermq.errors import AuthorityError, CipherMQError, UsageError
 
@@ -56,6 +56,9 @@ def add(
     from ciphermq.deployment import Deployment, prepare_identity
     from ciphermq.transport.address import parse_url
 
+    passphrases.refuse_both(
+        identity_passphrase_file, no_passphrase=no_passphrase, given=passphrases.given_for_identity
+    )
     deployment = Deployment(home_directory(home))
     known_url, server_name = ("", "") if url else deployment.broker()
     url = url or known_url
@@ -67,7 +70,8 @@ def add(
                 f"the identity {name!r} already exists in {path}; nothing is overwritten. "
                 "If its key is lost, move that directory aside, and give --replace"
             )
-    plan = tokens.plan(module, token, pin_file, key, signing_key, pin_source)
+    on_token = tokens.TokenOptions(token, key, signing_key, module, pin_file, pin_source)
+    plan = tokens.plan(on_token, suite_named(suite))
     if len(names) > 1 and (key or signing_key not in {None, "new"}):
         raise UsageError(
             "a key on a token can belong to only one identity: give one name, or have new keys made"
@@ -229,6 +233,7 @@ group.command()(add)
 group.command("list")(list_)
 group.command()(show)
 group.command()(manual_renewal.renew)
+group.command("passphrase")(passphrase.of_identity)
 group.command()(transfer.export)
 group.command()(transfer.mount)
 group.command("import")(transfer.import_)

@@ -9,8 +9,13 @@ import typer
 
 from ciphermq._common.clock import now_ms
 from ciphermq._common.hints import shell_words
-from ciphermq.cli.common import passphrases
-from ciphermq.cli.common.identities import check_new, open_authority, write_new
+from ciphermq.cli.common import passphrases, unused_options
+from ciphermq.cli.common.identities import (
+    check_new,
+    check_new_key_is_encrypted,
+    open_authority,
+    write_new,
+)
 from ciphermq.cli.common.options import HomeOption, JsonOption, complete_identities, home_directory
 from ciphermq.cli.common.output import print_json
 from ciphermq.cli.identities.crl_distribution import distributing_crl
@@ -80,11 +85,12 @@ def renew(
         raise UsageError("name the identities to renew, or use --expiring")
     if many:
         _check_for_many(out, new_key=new_key)
-    if new_key and not _is_here(deployment, names[0]):
-        raise UsageError(
-            f"the key of {names[0]!r} is not in {deployment.identity(names[0])}: on the machine "
-            f"that has it, run `ciphermq identity request {shell_words(names[0])} --new-key`, and "
-            "sign that here with `ciphermq ca sign --replace`"
+    if new_key:
+        _check_for_new_key(deployment, names[0], identity_passphrase_file)
+    else:
+        unused_options.warn_of(
+            {"--identity-passphrase-file": identity_passphrase_file},
+            "without --new-key, the identity's keys are neither opened nor changed",
         )
     if expiring:
         known = deployment.authority()
@@ -130,6 +136,17 @@ def _check_for_many(out: Path | None, *, new_key: bool) -> None:
         raise UsageError("--new-key takes one name: each new key must be confirmed by its senders")
     if out is not None and not out.is_dir():
         raise UsageError(f"--out {out}: several certificates need a directory that exists")
+
+
+def _check_for_new_key(deployment: Deployment, name: str, passphrase_file: Path | None) -> None:
+    path = deployment.identity(name)
+    if not _is_here(deployment, name):
+        raise UsageError(
+            f"the key of {name!r} is not in {path}: on the machine that has it, run `ciphermq "
+            f"identity request {shell_words(name)} --new-key`, and sign that here with `ciphermq "
+            "ca sign --replace`"
+        )
+    check_new_key_is_encrypted(path, passphrase_file, given=passphrases.given_for_identity)
 
 
 def _is_here(deployment: Deployment, name: str) -> bool:

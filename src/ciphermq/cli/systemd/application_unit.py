@@ -245,9 +245,10 @@ def _passphrase(identity: Path, file: Path | None) -> tuple[str, str]:
     from ciphermq.client.identity.files import WRAPPED, IdentitySettings
     from ciphermq.client.identity.identity import Identity
 
-    if not (identity / WRAPPED).exists():
-        return "", ""
     what = f"the private keys in {identity}"
+    if not (identity / WRAPPED).exists():
+        passphrases.warn_if_given(file, what)
+        return "", ""
     found = units.passphrase(file, needed=f"the service needs the passphrase of {what}")
     # Test the passphrase now, because otherwise a wrong one would show only in systemd's journal.
     # Skip the test if the identity uses a hardware token, because opening it would also need the

@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from ciphermq._common import key_service
+from ciphermq.cli.common import passphrases
 from ciphermq.cli.systemd import changeable_code, units
 from ciphermq.errors import PassphraseError, SecretDamaged, UsageError
 
@@ -88,6 +89,8 @@ def service_unit(
             unlock_authority(deployment, passphrase_file)
         elif installs:
             _check_command(deployment)
+    else:
+        passphrases.warn_if_given(passphrase_file, "the CA")
     user = user or units.owner(deployment.ca)
     if installs and (reason := units.unreachable(user, [each / "*" for each in writable])):
         raise UsageError(reason)

@@ -26,6 +26,7 @@ from cryptography.hazmat.primitives.kdf.pbkdf2 import PBKDF2HMAC
 from cryptography.hazmat.primitives.kdf.scrypt import Scrypt
 
 from ciphermq._common import limits, textfile
+from ciphermq._common.telemetry.local_variables import holds_secrets
 from ciphermq.crypto import fips
 from ciphermq.errors import PassphraseError, SecretDamaged
 
@@ -77,11 +78,17 @@ can guess.
 """
 
 
-def seal(passphrase: bytes, secret: bytes, label: bytes, cost: Cost = STRONG) -> bytes:
-    """Encrypt `secret` with `passphrase`. Decrypting needs the same `passphrase` and `label`."""
+@holds_secrets
+def seal(
+    passphrase: bytes, secret: bytes, label: bytes, cost: Cost = STRONG, *, for_fips: bool = False
+) -> bytes:
+    """Encrypt `secret` with `passphrase`. Decrypting needs the same `passphrase` and `label`.
+
+    With `for_fips`, the box opens in FIPS 140 mode even if this process is not in that mode.
+    """
     salt, nonce = os.urandom(16), os.urandom(12)
     _check_not_empty(passphrase)
-    if fips.active():
+    if for_fips or fips.active():
         numbers = (_PBKDF2, cost.iterations.bit_length() - 1, 0, 0)
         key = _pbkdf2(passphrase, salt, cost.iterations)
     else:
@@ -91,6 +98,7 @@ def seal(passphrase: bytes, secret: bytes, label: bytes, cost: Cost = STRONG) ->
     return head + AESGCM(key).encrypt(nonce, secret, head + label)
 
 
+@holds_secrets
 def open_box(passphrase: bytes, box: bytes, label: bytes, what: str) -> bytes:
     """Decrypt `box`, a result of `seal`, and return the secret.
 
@@ -116,6 +124,7 @@ def open_box(passphrase: bytes, box: bytes, label: bytes, what: str) -> bytes:
         raise PassphraseError(f"the passphrase for {what} is wrong: try again") from None
 
 
+@holds_secrets
 def open_with(phrase: str, box: bytes, label: bytes, what: str) -> bytes:
     """Decrypt like `open_box`, but try each encoding of `phrase` that `spellings` returns."""
     *others, last = spellings(phrase)
@@ -123,6 +132,11 @@ def open_with(phrase: str, box: bytes, label: bytes, what: str) -> bytes:
         with suppress(PassphraseError):
             return open_box(each, box, label, what)
     return open_box(last, box, label, what)
+
+
+def opens_in_fips_mode(box: bytes) -> bool:
+    """Return whether the key of `box` comes from PBKDF2, which FIPS 140 mode allows."""
+    return box.startswith(_MAGIC + bytes([_PBKDF2]))
 
 
 def to_bytes(phrase: str) -> bytes:

@@ -10,14 +10,17 @@ from __future__ import annotations
 
 import base64
 import os
+import stat
+from contextlib import suppress
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 from cryptography.exceptions import UnsupportedAlgorithm
 from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
 from ciphermq._common import disk, limits
+from ciphermq._common.telemetry.local_variables import holds_secrets
 from ciphermq.crypto.keystore import formats, passphrase, signatures
 from ciphermq.crypto.keystore.armour import armour, strip_armour
 from ciphermq.errors import IdentityError, PassphraseError, SecretDamaged
@@ -30,6 +33,7 @@ def new_password() -> bytes:
     return base64.urlsafe_b64encode(os.urandom(32)).rstrip(b"=")
 
 
+@holds_secrets
 def write_password(
     path: Path,
     password: bytes,
@@ -42,6 +46,7 @@ def write_password(
     disk.write_file(path, armour(_WRAPPED_LABEL, box))
 
 
+@holds_secrets
 def read_password(path: Path, phrase: str | None, purpose: str) -> bytes | None:
     """Decrypt the password in `path` with `phrase`, or return None if there is no such file.
 
@@ -54,11 +59,57 @@ def read_password(path: Path, phrase: str | None, purpose: str) -> bytes | None:
             f"{path.parent} is encrypted: give its passphrase at the prompt, with "
             "--passphrase-file, or in CIPHERMQ_PASSPHRASE (in Python, with passphrase=)"
         )
+    return passphrase.open_with(phrase, _read_box(path), purpose.encode(), str(path.parent))
+
+
+def _read_box(path: Path) -> bytes:
     try:
-        box = strip_armour(_WRAPPED_LABEL, disk.read_private(path, limit=limits.MAX_KEY_FILE))
+        return strip_armour(_WRAPPED_LABEL, disk.read_private(path, limit=limits.MAX_KEY_FILE))
     except ValueError as error:
         raise SecretDamaged(f"{path} is damaged ({error}): restore it from a backup") from error
-    return passphrase.open_with(phrase, box, purpose.encode(), str(path.parent))
+
+
+class PasswordFile(NamedTuple):
+    """The file in which an identity or a CA keeps its password, encrypted with the passphrase."""
+
+    path: Path
+    purpose: str
+    lock: Path
+    """The file that is locked by whoever changes the identity or the CA."""
+
+    @holds_secrets
+    def read(self, phrase: str | None) -> bytes:
+        """Decrypt the password. Raises `PassphraseError`, or `IdentityError` without the file."""
+        password = read_password(self.path, phrase, self.purpose)
+        if password is None:
+            raise IdentityError(f"{self.path} is missing")
+        return password
+
+    @holds_secrets
+    def change_passphrase(self, current: str | None, new: str) -> None:
+        """Encrypt the same password with the passphrase `new`, in one atomic write.
+
+        Raises `PassphraseError` if `current` is wrong, or if `new` is empty or equals `current`.
+        """
+        encoded = passphrase.to_bytes(new)
+        with disk.writing(self.path), disk.locked(self.lock):
+            password = self.read(current)
+            if current is not None and encoded == passphrase.to_bytes(current):
+                raise PassphraseError("the new passphrase is the current one: choose another")
+            # An identity for a machine in FIPS 140 mode may be administered from a machine that is
+            # not in that mode. The identity must still open afterwards.
+            for_fips = passphrase.opens_in_fips_mode(_read_box(self.path))
+            box = passphrase.seal(encoded, password, self.purpose.encode(), for_fips=for_fips)
+            # A killed run may have left a temporary file, which an earlier passphrase opens.
+            disk.remove_temporaries(self.path.parent, self.path.name)
+            before = self.path.stat()
+            mode = stat.S_IMODE(before.st_mode)
+            disk.write_file(self.path, armour(_WRAPPED_LABEL, box), mode=mode, replace=True)
+            # A service may read the file through its group. In another user's directory the file
+            # has got that user as its owner instead, and root must not act on a name there.
+            if mode & stat.S_IRGRP and self.path.parent.stat().st_uid == os.geteuid():
+                with suppress(PermissionError):
+                    os.chown(self.path, -1, before.st_gid, follow_symlinks=False)
 
 
 def new_key(curve: ec.EllipticCurve) -> ec.EllipticCurvePrivateKey:
@@ -66,6 +117,7 @@ def new_key(curve: ec.EllipticCurve) -> ec.EllipticCurvePrivateKey:
     return ec.generate_private_key(curve)
 
 
+@holds_secrets
 def write_key(
     path: Path, key: ec.EllipticCurvePrivateKey, password: bytes | None, *, replace: bool = False
 ) -> None:
@@ -79,6 +131,7 @@ def write_key(
     disk.write_file(path, pem, replace=replace)
 
 
+@holds_secrets
 def read_key(path: Path, password: bytes | None) -> ec.EllipticCurvePrivateKey:
     """Read the private key in `path`. `password` is ignored if the key is not encrypted.
 

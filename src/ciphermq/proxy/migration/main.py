@@ -365,6 +365,13 @@ class _Command:
                     f"and {record.target.management}: give these as --source and --target, or none"
                 )
             found.append(MoveEnd(side, login.password, tls))
+            uses_tls = any(is_tls for _, _, is_tls in side.addresses)
+            if self._args.ca and not uses_tls and not side.management.startswith("https:"):
+                print(
+                    f"warning: --ca has no effect for {side.management}: neither its management "
+                    "API nor its AMQP port is reached with TLS",
+                    file=sys.stderr,
+                )
         return found
 
     def _mover(self, record: MoveRecord, source: MoveEnd, target: MoveEnd) -> Mover:

@@ -1,0 +1,75 @@
+"""Compares the options of ``ciphermq identity request`` with an identity that exists already.
+
+The options describe how to make an identity. An existing identity keeps its token, its suite and
+its encryption, even with ``--new-key``.
+"""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import TYPE_CHECKING, Final
+
+from ciphermq.cli.common import tokens, unused_options
+from ciphermq.cli.common.identities import suite_named
+
+if TYPE_CHECKING:
+    from ciphermq.client.identity.files import IdentitySettings
+
+_MAKE_ANEW: Final = (
+    "Make a new identity with these options in another directory (--to DIR), and have its request "
+    "signed with `ciphermq ca sign --replace`"
+)
+
+
+def check_token(settings: IdentitySettings, options: tokens.TokenOptions, *, new_key: bool) -> None:
+    """Raise `UsageError` if `options` ask for a key on a token that won't be on that token."""
+    from ciphermq.client.identity import files
+
+    name, held = repr(settings.name), settings.token
+    for option, value in (("--token", options.token), ("--key", options.key)):
+        if value is not None and settings.custody != files.PKCS11:
+            reason = f"the identity {name} exists, and keeps its keys in files"
+            raise unused_options.refusal(option, reason, _MAKE_ANEW)
+    if options.signing_key is not None and not settings.signs_on_token:
+        reason = f"the identity {name} exists, and keeps its certificate's key in a file"
+        raise unused_options.refusal("--signing-key", reason, _MAKE_ANEW)
+    if held is None:
+        reason = f"the identity {name} exists, and uses no hardware token"
+        if new_key and (given := options.given_for_login()):
+            raise unused_options.refusal(next(iter(given)), reason, _MAKE_ANEW)
+        unused_options.warn_of(options.given_for_login(), reason)
+        return
+    if options.token not in {None, held.label or None, held.serial or None}:
+        reason = f"the identity {name} exists, and keeps its keys on {held.address()}"
+        raise unused_options.refusal("--token", reason, _MAKE_ANEW)
+    unused_options.warn_of(
+        {"--key": options.key, "--signing-key": options.signing_key},
+        f"the identity {name} keeps the keys that it has on the token",
+    )
+    tokens.warn_of_other_settings(held, options.module, options.pin_source)
+    if new_key:
+        unused_options.warn_of(
+            {"--pin-file": options.pin_file}, "the new key is a file, so the token is not used"
+        )
+
+
+def check_suite(path: Path, settings: IdentitySettings, suite: str | None) -> None:
+    """Raise `UsageError` if `suite` is post-quantum, and the identity's own suite is not."""
+    from ciphermq.client.identity import files
+    from ciphermq.crypto import fips
+    from ciphermq.protocol.suites import Suite
+
+    asked = suite_named(suite)
+    used = Suite.P256 if fips.active() else Suite[settings.suite]
+    if asked is None or asked is used:
+        return
+    reason = f"the identity {settings.name!r} exists, and has the suite {used.name}"
+    remedy = (
+        f'To change that, write suite = "{asked.name}" into {path / files.SETTINGS}, and run '
+        "`ciphermq keys renew --new-key`"
+    )
+    if fips.active() or settings.custody == files.PKCS11:
+        remedy = f"Hardware tokens and FIPS 140 mode allow only {Suite.P256.name}"
+    if asked is Suite.MLKEM768_X25519:
+        raise unused_options.refusal("--suite", reason, remedy)
+    unused_options.warn("--suite", f"{reason}. {remedy}")
