@@ -4,22 +4,26 @@ from __future__ import annotations
 
 import os
 import re
+import shutil
 import subprocess
 
 import pytest
 
 from support.user.pages import DOCS, ROOT, section
 
+STAGES = re.findall(r"^STAGES=\((.*)\)", (ROOT / ".ci/run").read_text(), re.MULTILINE)[0].split()
+
 
 @pytest.fixture
 def ci(tmp_path):
     """Run `.ci/run` with a `make` that prints its arguments, and fails for the target `failing`."""
     make = tmp_path / "make"
-    make.write_text('#!/bin/sh\necho "make $*"\ntest "$1" != "$FAILING"\n')
+    make.write_text('#!/bin/sh\necho "make $*"\necho "on $PYTHON"\ntest "$1" != "$FAILING"\n')
     make.chmod(0o755)
 
-    def run(*stages, failing=""):
-        variables = os.environ | {"PATH": f"{tmp_path}:{os.environ['PATH']}", "FAILING": failing}
+    def run(*stages, failing="", python="python3"):
+        path = f"{tmp_path}:{os.environ['PATH']}"
+        variables = os.environ | {"PATH": path, "FAILING": failing, "PYTHON": python}
         command = [ROOT / ".ci/run", *stages]
         return subprocess.run(command, env=variables, capture_output=True, text=True, check=False)
 
@@ -36,17 +40,33 @@ def is_selected(file, arguments):
     return any(map(file.is_relative_to, named)) and not any(map(file.is_relative_to, ignored))
 
 
-def test_each_test_file_is_in_one_extended_stage_even_in_a_new_folder(ci):
-    stages = re.findall(r"^make test-all ARGS=-m extended(.*)", ci().stdout, re.MULTILINE)
+@pytest.mark.parametrize("names", [[], STAGES], ids=["whole run", "separate stages"])
+def test_each_test_file_is_in_one_extended_stage_even_in_a_new_folder(ci, names):
+    stages = re.findall(r"^make test-all ARGS=-m extended(.*)", ci(*names).stdout, re.MULTILINE)
     for file in [*ROOT.glob("tests/**/test_*.py"), ROOT / "tests/new_folder/test_new.py"]:
         assert sum(is_selected(file.relative_to(ROOT), stage) for stage in stages) == 1, file
 
 
 def test_a_whole_run_has_the_linters_the_everyday_tests_and_other_versions(ci):
     done = ci()
+    assert (done.returncode, targets(done.stdout)) == (0, ["check", "test-all", "test-versions"])
+    assert re.search(r"^check: lint test #", (ROOT / "Makefile").read_text(), re.MULTILINE)
+
+
+def test_the_separate_stages_have_the_linters_the_everyday_tests_and_other_versions(ci):
+    done = ci(*STAGES)
     assert done.returncode == 0
     others = [target for target in targets(done.stdout) if target != "test-all"]
     assert others == ["lint", "test", "test-versions"]
+
+
+def test_a_named_python_is_used(ci):
+    assert "on /opt/python\n" in ci("lint", python="/opt/python").stdout
+
+
+def test_an_optimised_python3_is_not_replaced(ci, tmp_path):
+    (tmp_path / "python3").symlink_to(shutil.which("true"))  # it passes the script's check
+    assert "on \n" in ci("lint", python="").stdout
 
 
 def test_a_failed_stage_fails_the_run_after_the_other_named_stages(ci):
@@ -64,6 +84,6 @@ def test_an_unknown_stage_is_refused_before_any_stage_runs(ci, name):
 
 def test_the_manual_names_each_stage(ci):
     text = section(DOCS / "internals/develop.md", "CI's stages")
-    stages = set(re.findall(r"^(\w+): passed", ci().stdout, re.MULTILINE))
+    stages = set(re.findall(r"^(\w+): passed", ci().stdout + ci(*STAGES).stdout, re.MULTILINE))
     assert stages
     assert stages <= set(re.findall(r"`(\w+)`", text))
