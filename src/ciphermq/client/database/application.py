@@ -320,7 +320,8 @@ class _Guarding:
             return []
         # These hooks can't see the library's commit, so turn the guard off now, before that commit.
         self.guard.is_off = True
-        return self.guard.closing
+        closing = self.guard.closing
+        return ["; ".join(closing)] if self._hooks.accepts_scripts else closing
 
     def check_committed(self, tables: TableSet) -> None:
         """Raise unless the commit that the library has reported is durable."""

@@ -97,6 +97,10 @@ class Hooks:
 
     joins_commands = False
     """Whether the guard's statements are sent with the library's ``BEGIN`` and ``COMMIT``."""
+    accepts_scripts = False
+    """Whether the driver is known to run several statements in one call, and so in one round trip.
+    An unknown driver may refuse that.
+    """
 
     def __init__(self, connection: Any, guard: TransactionGuard) -> None:
         self.connection = connection
@@ -173,6 +177,8 @@ class _CursorHooks(Hooks):
 
 class _Psycopg2Hooks(_CursorHooks):
     """The hooks for psycopg2. Its connections are written in C, so only cursors can be hooked."""
+
+    accepts_scripts = True
 
     def in_transaction(self) -> bool:
         return bool(self.connection.info.transaction_status != _IDLE)
