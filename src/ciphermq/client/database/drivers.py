@@ -226,6 +226,7 @@ class _DjangoDriver(BlockingDriver):
     def begin(self) -> AbstractContextManager[object]:
         atomic = import_module("django.db.transaction").atomic
         block: AbstractContextManager[object] = atomic(self._connection.alias, durable=True)
+        self._block = block
         return block
 
     def savepoint(self) -> AbstractContextManager[object]:
@@ -243,6 +244,10 @@ class _DjangoDriver(BlockingDriver):
         return len(self._connection.atomic_blocks) == 1
 
     def intact(self) -> bool:
+        # A suspended generator may have left a block open inside ours. The end of our block would
+        # then only release a savepoint, and commit nothing.
+        if self._block not in self._connection.atomic_blocks[-1:]:
+            return False
         failed = 3  # libpq's status of a failed transaction
         return not self._connection.needs_rollback and self.raw().info.transaction_status != failed
 
