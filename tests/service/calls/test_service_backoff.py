@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import math
 from datetime import timedelta
 from decimal import Decimal
@@ -77,6 +78,7 @@ class StoredPause:
         self.seconds = 0.0
         self.backoff = HandlerBackoff(lambda failures: failures * HOUR, "bill")
         self.max_tries = 3
+        self.is_delayed_job = False
         self._database = Service("billing", database=where)._database
         monkeypatch.setattr(attempt_counts, "now_ms", lambda: int((10**9 + self.seconds) * 1000))
 
@@ -93,7 +95,9 @@ class StoredPause:
             digest=bytes(8), carrier=None, batch_id=copy, max_tries=self.max_tries
         )
         message = SimpleNamespace(origin=origin, sender="shop", id="1")
-        return MessageHistory("billing", message, backoff=self.backoff)
+        return MessageHistory(
+            "billing", message, backoff=self.backoff, counts_first_call=self.is_delayed_job
+        )
 
 
 @pytest.fixture
@@ -138,6 +142,16 @@ def test_a_call_that_never_ends_is_followed_by_a_pause_but_its_rejection_is_not(
     assert stored.begin() == settlements.reject("timeout")
 
 
+def test_only_the_first_unfinished_call_of_a_delayed_job_gets_the_default_pause(stored):
+    stored.is_delayed_job = True
+    assert stored.begin() is None
+    assert stored.begin() == settlements.release(limits.NACK_BACKOFF_INITIAL)
+    stored.seconds += limits.NACK_BACKOFF_INITIAL
+    assert stored.begin() is None
+    stored.seconds += 60  # the second call's timeout
+    assert stored.begin() == settlements.release(2 * HOUR - 60)
+
+
 def test_a_wrong_clock_makes_no_pause_longer_than_a_day(stored):
     stored.backoff = HandlerBackoff(lambda _: math.inf, "bill")
     stored.fail()
@@ -168,6 +182,34 @@ def failing_service(calls, is_failing, **options):
         bill(order, db)
 
     return service
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("transaction", [True, False])
+def test_a_reminder_whose_first_call_never_finishes_runs_again_and_is_counted(
+    transaction, database, broker
+):
+    service, counts = Service("billing", database="unused.db"), []
+
+    async def remind(order: Order):
+        query = "SELECT failures, unfinished FROM ciphermq_service_attempts"
+        counts.extend(await asyncio.to_thread(database.rows, query))
+        if len(counts) == 1:
+            await asyncio.Event().wait()
+
+    async def remind_in_transaction(order: Order, db):
+        await remind(order)
+
+    register = service.handler(
+        senders="billing", transaction=transaction, timeout=0.3, backoff=lambda _: HOUR
+    )
+    register(remind_in_transaction if transaction else remind)
+    broker.run(service, database=database.url)
+    with database._connected() as db, db.transaction():
+        job = service.send(db, Order(1), to="billing", delay=0.01)
+    until(lambda: service.state(job).status == "done")
+    assert counts[:2] == [(0, 1), (0, 2)]
+    assert database.rows("SELECT * FROM ciphermq_service_attempts") == []
 
 
 def test_the_log_says_when_a_failed_message_is_retried(file, broker, shop, caplog):

@@ -13,6 +13,7 @@ from ciphermq.client.receiving.settlements import DISCARD, nack, reject, release
 from ciphermq.protocol import ids
 from ciphermq.service import attempt_counts
 from ciphermq.service.attempt_counts import FURTHER_COPY, CrashIsolation, MessageHistory
+from ciphermq.service.postgres import attempts
 
 NOW = 1_800_000_000_000
 YEAR = 365 * 86_400_000
@@ -110,6 +111,30 @@ def test_the_start_of_a_call_reads_and_writes_the_released_rows(rows):
     for before, options, settlement, after in BEGINNINGS:
         rows.put(before)
         assert (rows.begin(**options), rows.get()) == (settlement, after), before
+
+
+@pytest.mark.parametrize("where", ["postgres"], indirect=True)
+def test_the_shortcut_for_a_first_attempt_stores_what_begin_would_or_nothing(rows):
+    expired = {"another message": (1, 0, 0, COPY, NOW - YEAR)}
+    only_dead_letter = {f"{KEY} {COPY}": DEAD[f"{KEY} {COPY}"]}
+    cases = [(before, options) for before, options, *_ in BEGINNINGS]
+    for before, options in [*cases, (expired, {}), (only_dead_letter, {})]:
+        rows.put(before)
+        rows.begin(**options)
+        after_begin = rows.get()
+        rows.put(before)
+        history = rows.history(**options)
+        is_stored = rows.database.add_first_attempt(history.key, history.first_row())
+        expected = (True, after_begin) if before in ({}, expired) else (False, before)
+        assert (is_stored, rows.get()) == expected, before
+
+
+@pytest.mark.parametrize("where", ["postgres"], indirect=True)
+def test_only_one_of_two_copies_in_a_group_is_the_first_attempt(rows):
+    row = rows.history().first_row()
+    group = [(KEY, row), ("another message", row), (KEY, row._replace(copy=NEWER))]
+    assert rows.run(attempts.add_first(group)) == [False, True, True]
+    assert rows.get()[KEY] == (0, 1, 0, NEWER, NOW)
 
 
 def test_the_end_of_a_call_reads_and_writes_the_released_rows(rows):

@@ -7,6 +7,7 @@ import pytest
 from ciphermq import Message, Service
 from ciphermq.client.database import attempt_rows
 from ciphermq.service.claims import table as claim_table
+from ciphermq.service.postgres import claims as postgres_claims
 from support.queues.services import Order, place
 from support.waiting import until
 
@@ -50,7 +51,9 @@ def test_only_the_first_paused_job_takes_a_lock_after_a_brokers_restart(
     paused = place(shop, *range(PAUSED))
     run_healthy_job(PAUSED)
     spy_on(attempt_rows, "lock")
+    spy_on(attempt_rows, "dead_letter_key")
     spy_on(claim_table, "take")
+    spy_on(postgres_claims, "_columns")
     broker.restart()
     run_healthy_job(PAUSED + 1)
     assert calls == list(range(PAUSED + 2))

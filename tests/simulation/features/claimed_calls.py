@@ -196,8 +196,10 @@ class ClaimWatch:
                 self._note_taken(claim, self._feature.job(message.text))
             return known
 
-        def record(store: SqliteClaims, claim: Claim, message: ciphermq.Message) -> bool:
-            was_held = real_record(store, claim, message)
+        def record(
+            store: SqliteClaims, claim: Claim, message: ciphermq.Message, attempts_key: str | None
+        ) -> bool:
+            was_held = real_record(store, claim, message, attempts_key)
             job = self._feature.job(message.text)
             job.recorded = min(job.recorded, self._scheduler.now)
             self._feature.world.timeline.note("records a job", message.text)

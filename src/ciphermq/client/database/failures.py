@@ -216,6 +216,11 @@ def is_read_only(error: BaseException) -> bool:
     return "25006" in map(sqlstate, causes(error))
 
 
+def is_locked(error: BaseException) -> bool:
+    """Return whether the error or any cause of it says that a wait for a lock has timed out."""
+    return "55P03" in map(sqlstate, causes(error))
+
+
 def is_full(error: BaseException) -> bool:
     """Whether the server has said that it has no disk space or no connection left."""
     if state := sqlstate(error):

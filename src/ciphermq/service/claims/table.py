@@ -1,5 +1,6 @@
-"""The table of claims (leases on messages), and the operations on it. Both are the same in SQLite
-and in PostgreSQL.
+"""The table of claims (leases on messages), and the operations on one claim at a time.
+
+A worker on PostgreSQL changes several claims in each statement, with the rule of `on_conflict`.
 """
 
 from __future__ import annotations
@@ -26,14 +27,8 @@ SCHEMA: Final = (
 )
 """The table's migrations."""
 
-_TAKE: Final = """INSERT INTO ciphermq_claims VALUES ($1::text, $2::text, $3::bigint)
-    ON CONFLICT (message) DO UPDATE SET holder = $2::text, expires_ms = $3::bigint
-    WHERE ciphermq_claims.holder = $2::text OR ciphermq_claims.expires_ms < $4::bigint
-"""
-"""Inserts a claim, or replaces one that has expired or has the same holder. A worker may find its
-own claim there if it could not delete that claim after an earlier call.
-"""
-_FIND: Final = "SELECT holder, expires_ms FROM ciphermq_claims WHERE message = $1::text"
+_INSERT: Final = "INSERT INTO ciphermq_claims VALUES ($1::text, $2::text, $3::bigint)"
+_FIND: Final = "SELECT holder FROM ciphermq_claims WHERE message = $1::text"
 _SET_EXPIRY: Final = """UPDATE ciphermq_claims SET expires_ms = $3::bigint
     WHERE message = $1::text AND holder = $2::text
 """
@@ -51,20 +46,33 @@ class Claim(NamedTuple):
     """
 
 
+def on_conflict(now_ms: str) -> str:
+    """Return the clause that decides who holds a claim if an ``INSERT`` finds one for the message.
+    `now_ms` is an SQL expression for the time before which a claim has expired.
+
+    The new claim replaces one that has expired or has the same holder. A worker may find its own
+    claim if it could not delete that claim after an earlier call.
+
+    If the clock was set back, the stored expiry lies too far in the future, and a dead worker's
+    claim would block the message until then. So the clause shortens such a claim to the usual
+    length, and leaves it to its holder. A live worker renews the claim within that time.
+    """
+    is_free = f"ciphermq_claims.holder = excluded.holder OR ciphermq_claims.expires_ms < {now_ms}"
+    return (
+        " ON CONFLICT (message) DO UPDATE SET expires_ms = excluded.expires_ms,"
+        f" holder = CASE WHEN {is_free} THEN excluded.holder ELSE ciphermq_claims.holder END"
+        f" WHERE {is_free} OR ciphermq_claims.expires_ms > excluded.expires_ms"
+    )
+
+
 def take(claim: Claim, now_ms: int, *, may_take_over: bool = True) -> Operation[bool]:
     """Store the claim (a lease on a message) and return True, or return False if another worker
     holds a claim on that message. Another worker's expired claim is replaced if `may_take_over` is
     true.
     """
-    expires_ms = _expiry(now_ms)
-    yield Sql(_TAKE, *claim, expires_ms, now_ms if may_take_over else 0)
-    ((holder, stored_ms),) = yield Sql(_FIND, claim.message)
-    # If the clock was set back, the stored expiry lies too far in the future, and a dead worker's
-    # claim would block the message until then. So we shorten the claim to the usual length. A live
-    # worker renews it within that time.
-    if stored_ms > expires_ms:
-        yield Sql(_SET_EXPIRY, claim.message, holder, expires_ms)
-    return bool(holder == claim.holder)
+    statement = _INSERT + on_conflict("$4::bigint")
+    yield Sql(statement, *claim, now_ms + duration_ms(), now_ms if may_take_over else 0)
+    return (yield from is_held(claim))
 
 
 def renew(claims: Sequence[Claim], now_ms: int) -> Operation[None]:
@@ -72,12 +80,12 @@ def renew(claims: Sequence[Claim], now_ms: int) -> Operation[None]:
     that another worker has taken over is left as it is.
     """
     for claim in claims:
-        yield Sql(_SET_EXPIRY, *claim, _expiry(now_ms))
+        yield Sql(_SET_EXPIRY, *claim, now_ms + duration_ms())
 
 
 def is_held(claim: Claim) -> Operation[bool]:
     """Return whether our claim is still stored, so that no other worker has taken it over."""
-    return any(holder == claim.holder for holder, _ in (yield Sql(_FIND, claim.message)))
+    return any(holder == claim.holder for (holder,) in (yield Sql(_FIND, claim.message)))
 
 
 def release(claim: Claim) -> Operation[bool]:
@@ -99,5 +107,6 @@ def prune(now_ms: int) -> Operation[None]:
     yield Sql("DELETE FROM ciphermq_claims WHERE expires_ms < $1::bigint", before_ms)
 
 
-def _expiry(now_ms: int) -> int:
-    return now_ms + int(SERVICE_CLAIM * 1000)
+def duration_ms() -> int:
+    """Return how long a claim lasts after it was taken or renewed."""
+    return int(SERVICE_CLAIM * 1000)

@@ -1,17 +1,19 @@
 """Stores a service's claims (leases on messages) in PostgreSQL. The statements run on the Inbox's
-own connection, and expiry follows the server's clock.
+own connection, each for a group of calls (see `group_commit`). Expiry follows the server's clock,
+because the replicas' clocks may differ.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 from contextlib import closing
-from typing import Final
+from typing import Final, NamedTuple
 
+from ciphermq._common import clock
 from ciphermq.client.database import failures
 from ciphermq.client.database.connection import OwnConnection
 from ciphermq.client.database.login import DatabaseLogin
-from ciphermq.client.database.operations import Operation, Sql
+from ciphermq.client.database.operations import Operation, Sql, together
 from ciphermq.client.database.schema import TableSet
 from ciphermq.client.inbox import postgres_tables as inbox_tables
 from ciphermq.client.receiving.acks import sightings_of
@@ -21,10 +23,46 @@ from ciphermq.errors import BatchError, InboxError
 from ciphermq.service.claims import table
 from ciphermq.service.claims.store import ClaimStore
 from ciphermq.service.claims.table import Claim
+from ciphermq.service.postgres import attempts
+from ciphermq.service.postgres.group_commit import GroupCommit
+
+# ruff: noqa: S608 - only constants are put into statements
 
 _NO_PRIVILEGE: Final = "42501"
 _MAY_CREATE: Final = "SELECT 1 WHERE has_schema_privilege($1::text::regnamespace, 'CREATE')"
 _SET_PATH: Final = "SELECT set_config('search_path', $1::text, true)"
+
+_NOW_MS: Final = "(extract(epoch FROM clock_timestamp()) * 1000)::bigint"
+_TAKE: Final = (
+    "INSERT INTO ciphermq_claims"
+    f" SELECT unnest($1::text[]), unnest($2::text[]), {_NOW_MS} + $3::bigint"
+    + table.on_conflict("excluded.expires_ms - $3::bigint")
+    + " RETURNING message, holder"
+)
+_IS_OURS: Final = (
+    "message = ANY ($1::text[]) AND holder = ($2::text[])[array_position($1::text[], message)]"
+)
+_RELEASE: Final = f"DELETE FROM ciphermq_claims WHERE {_IS_OURS} RETURNING message, holder"
+_RENEW: Final = f"""
+    WITH renewed AS (
+        UPDATE ciphermq_claims SET expires_ms = {_NOW_MS} + $3::bigint WHERE message = ANY (ARRAY(
+            SELECT message FROM ciphermq_claims WHERE {_IS_OURS} FOR UPDATE SKIP LOCKED))
+        RETURNING message
+    ) SELECT message, holder FROM ciphermq_claims
+    WHERE {_IS_OURS} AND message NOT IN (TABLE renewed)
+"""
+
+_RENEWAL_ATTEMPTS: Final = 20
+"""How often one renewal tries a claim that is locked, before the renewal counts as failed."""
+_RENEWAL_PAUSE: Final = 0.05
+
+
+class _Call(NamedTuple):
+    """The arguments of one `take` or `record`."""
+
+    claim: Claim
+    message: Message
+    attempts_key: str | None = None
 
 
 class _ClaimTables(TableSet):
@@ -64,6 +102,9 @@ class PostgresClaims(ClaimStore):
     def __init__(self, login: DatabaseLogin, connection: OwnConnection) -> None:
         self._login = login
         self._connection = connection
+        self._takes = GroupCommit(connection, _take)
+        self._records = GroupCommit(connection, _record)
+        self._releases = GroupCommit(connection, _release)
 
     def open(self) -> None:
         with closing(OwnConnection(self._login, CLAIM_TABLES)) as connection:
@@ -86,45 +127,78 @@ class PostgresClaims(ClaimStore):
             )
 
     def take(self, claim: Claim, message: Message) -> Known | None:
-        return self._connection.run(_take(claim, message))
+        return self._takes.run(_Call(claim, message))
 
-    def record(self, claim: Claim, message: Message) -> bool:
-        return self._connection.run(_record(claim, message))
+    def record(self, claim: Claim, message: Message, attempts_key: str | None) -> bool:
+        return self._records.run(_Call(claim, message, attempts_key))
 
     def release(self, claim: Claim) -> None:
-        self._connection.run(table.release(claim))
+        self._releases.run(claim)
 
     def renew(self, claims: Sequence[Claim]) -> None:
-        self._connection.run(_renew(claims))
+        # Another worker that has a copy of a message locks our claim for a moment. If that worker
+        # freezes then, the lock lasts long, which must not hold up the renewal of our other claims.
+        for _ in range(_RENEWAL_ATTEMPTS):
+            claims = self._connection.run_next(_renew(claims))
+            if not claims:
+                return
+            clock.source.sleep(_RENEWAL_PAUSE)
+        raise CLAIM_TABLES.error(
+            f"another transaction keeps {len(claims)} of the claims locked", temporary=True
+        )
 
 
-def _take(claim: Claim, message: Message) -> Operation[Known | None]:
-    # We must take the claim before we look the message up in the Inbox. In the other order, another
-    # worker could record the message as done and delete its claim between our two statements. We
-    # would then see neither, and handle the message again.
-    if not (yield from table.take(claim, (yield from _now_ms()))):
-        return None
-    (known,) = yield from inbox_tables.find_durably([(message.origin, message.bits)])
-    if not isinstance(known, BatchError):
-        known &= message.bits
-    if known:
-        yield from table.release(claim)
-    return known
+def _take(calls: Sequence[_Call]) -> Operation[list[Known | None]]:
+    # We must take the claims before we look the messages up in the Inbox. In the other order,
+    # another worker could record a message as done and delete its claim between our two statements.
+    # We would then see neither, and handle the message again. A single statement would have the
+    # same fault, because its snapshot would be older than its wait for the claim.
+    claims = [call.claim for call in calls]
+    rows = yield Sql(_TAKE, *_columns(claims), table.duration_ms())
+    held = {Claim(*row) for row in rows}
+    results: dict[Claim, Known] = {}
+    if taken := [call for call in calls if call.claim in held]:
+        found = yield from inbox_tables.find_durably(_work_of(taken))
+        for call, known in zip(taken, found, strict=True):
+            bits = call.message.bits
+            results[call.claim] = known if isinstance(known, BatchError) else known & bits
+    if needless := [claim for claim, known in results.items() if known]:
+        yield from _release(needless)
+    return [results.get(claim) for claim in claims]
 
 
-def _record(claim: Claim, message: Message) -> Operation[bool]:
-    was_held = yield from table.release(claim)
-    work = [(message.origin, message.bits)]
-    yield from inbox_tables.finish(work, sightings_of(work), (yield from _now_ms()))
-    return was_held
+def _record(calls: Sequence[_Call]) -> Operation[list[bool]]:
+    keys = [call.attempts_key for call in calls if call.attempts_key is not None]
+    were_held = yield from _release([call.claim for call in calls], attempts.deletion_of(keys))
+    work = _work_of(calls)
+    yield from inbox_tables.finish(work, sightings_of(work), clock.now_ms())
+    return were_held
 
 
-def _renew(claims: Sequence[Claim]) -> Operation[None]:
-    yield from table.renew(claims, (yield from _now_ms()))
+def _release(claims: Sequence[Claim], other_write: Sql | None = None) -> Operation[list[bool]]:
+    """Delete our claims, and return for each whether we still held it."""
+    rows = yield from together(other_write, Sql(_RELEASE, *_columns(claims)))
+    deleted = {Claim(*row) for row in rows}
+    return [claim in deleted for claim in claims]
+
+
+def _renew(claims: Sequence[Claim]) -> Operation[list[Claim]]:
+    """Renew the claims that we still hold. Return those that another transaction has locked."""
+    rows = yield Sql(_RENEW, *_columns(claims), table.duration_ms())
+    return [Claim(*row) for row in rows]
+
+
+def _columns(claims: Sequence[Claim]) -> tuple[list[str], list[str]]:
+    return [claim.message for claim in claims], [claim.holder for claim in claims]
+
+
+def _work_of(calls: Sequence[_Call]) -> inbox_tables.Work:
+    return [(call.message.origin, call.message.bits) for call in calls]
 
 
 def _prune() -> Operation[None]:
-    yield from table.prune((yield from _now_ms()))
+    ((now_ms,),) = yield Sql(f"SELECT {_NOW_MS}")
+    yield from table.prune(now_ms)
 
 
 def _schema_of(name: str) -> Operation[str | None]:
@@ -135,9 +209,3 @@ def _schema_of(name: str) -> Operation[str | None]:
         name,
     )
     return rows[0][0] if rows else None
-
-
-def _now_ms() -> Operation[int]:
-    """Read the server's clock, because the replicas' clocks may differ."""
-    ((now_ms,),) = yield Sql("SELECT (extract(epoch FROM clock_timestamp()) * 1000)::bigint")
-    return int(now_ms)
