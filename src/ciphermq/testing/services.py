@@ -27,7 +27,10 @@ from ciphermq.testing.open_transactions import OpenTransactions
 
 # ruff: noqa: SLF001 - a service shows its runner only to this helper and to `ciphermq run`
 
-_POLL: Final = 0.02
+_SHORTEST_PAUSE: Final = 0.02
+_LONGEST_PAUSE: Final = 0.25
+"""Each check queries the broker and the databases, which slows down the services that we wait for.
+So the pause between checks grows with the wait, as a tenth of the time that has passed."""
 
 _UNSETTLED: Final = (
     f"SELECT DISTINCT receivers, routing_key, {row_states.IS_TO_SEND} FROM ciphermq_outbox_waiting"  # noqa: S608
@@ -108,11 +111,12 @@ class ServiceThread:
 
 def wait_while(reason: Callable[[], str | None], timeout: float) -> None:
     """Wait until `reason` returns None, or raise `WaitTimeout` with the last reason it gave."""
-    deadline = real_clock.monotonic() + timeout
+    start = real_clock.monotonic()
     while (found := reason()) is not None:
-        if real_clock.monotonic() >= deadline:
+        waited = real_clock.monotonic() - start
+        if waited >= timeout:
             raise WaitTimeout(f"after {timeout:g} s, {found}")
-        time.sleep(_POLL)
+        time.sleep(min(max(waited / 10, _SHORTEST_PAUSE), _LONGEST_PAUSE))
 
 
 def why_busy(
