@@ -20,6 +20,7 @@ import msgspec
 import uvloop
 
 from ciphermq._common.hints import shell_words
+from ciphermq._common.process.signals import StopRequests
 from ciphermq.errors import CipherMQError, MoveRefused, MoveStopped, TransportError, UsageError
 from ciphermq.proxy.migration import arguments, progress
 from ciphermq.proxy.migration.arguments import ManagementLogin
@@ -89,7 +90,7 @@ async def _run(socket: Path, args: argparse.Namespace) -> int:
         try:
             await work
         except asyncio.CancelledError:
-            if not command.is_interrupted:
+            if not command.stop_requests.count:
                 raise
             raise MoveRefused("Interrupted; nothing was changed") from None
         return command.code
@@ -101,10 +102,9 @@ def _interrupt(work: asyncio.Task[None], command: _Command) -> None:
     A stopping move settles the messages in flight and saves those of vanishing queues. Cutting that
     short would change their order.
     """
-    if command.is_interrupted and command.has_moved_messages:
+    if command.stop_requests.count and command.has_moved_messages:
         print("The move is stopping, and first saves its messages. Please wait", file=sys.stderr)
-    else:
-        command.is_interrupted = True
+    elif command.stop_requests.add_signal():
         work.cancel()
 
 
@@ -131,7 +131,7 @@ class _Command:
         self._records = records
         self._args = args
         self.code = DONE
-        self.is_interrupted = False
+        self.stop_requests = StopRequests()
         self._running: Mover | None = None
         self._progress: progress.ProgressLines
         self._options = msgspec.convert(args, MoveOptions, from_attributes=True)
