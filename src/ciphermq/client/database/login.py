@@ -18,6 +18,7 @@ from typing import Any, Final, NamedTuple
 import asyncpg
 
 from ciphermq._common import key_service
+from ciphermq._common.asyncpg_home import skipping_closed_home
 from ciphermq._common.process import forking, threads
 from ciphermq._common.telemetry.local_variables import holds_secrets
 from ciphermq.client.database import engines, failures, settings
@@ -168,13 +169,14 @@ class DatabaseLogin:
         options: dict[str, Any],
     ) -> tuple[Any, SessionInfo]:
         caches = prepares and not self._has_pooler
-        connection = await asyncpg.connect(
-            attempt.address.login,
-            host=host[0],
-            port=host[1],
-            **({} if caches else {"statement_cache_size": 0}),
-            **{"password": self._password} | attempt.address.arguments | options,
-        )
+        with skipping_closed_home():
+            connection = await asyncpg.connect(
+                attempt.address.login,
+                host=host[0],
+                port=host[1],
+                **({} if caches else {"statement_cache_size": 0}),
+                **{"password": self._password} | attempt.address.arguments | options,
+            )
         try:
             if not connection.is_closed():
                 sock = asyncpg_socket(connection)

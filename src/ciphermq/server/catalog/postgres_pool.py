@@ -21,6 +21,7 @@ from weakref import WeakSet
 
 import asyncpg
 
+from ciphermq._common.asyncpg_home import skipping_closed_home
 from ciphermq._common.telemetry import OutageLog, get_logger
 from ciphermq._common.telemetry.local_variables import holds_secrets
 from ciphermq.crypto.keystore import formats
@@ -252,7 +253,8 @@ class PostgresPool:
             options |= {"statement_cache_size": 0, "server_settings": _NAME}
         else:
             options |= {"server_settings": _NAME | _SESSION}
-        connection = await asyncpg.connect(**options)
+        with skipping_closed_home():
+            connection = await asyncpg.connect(**options)
         try:
             await require_writable(connection)
         except BaseException:
@@ -305,7 +307,8 @@ async def _behind_a_pooler(options: dict[str, Any]) -> bool:
     session that answers a query. The query runs in a transaction and without a cached prepared
     statement, so that every pooler accepts it.
     """
-    connection = await asyncpg.connect(**options, server_settings=_NAME, statement_cache_size=0)
+    with skipping_closed_home():
+        connection = await asyncpg.connect(**options, server_settings=_NAME, statement_cache_size=0)
     try:
         async with connection.transaction():
             backend_pid = await connection.fetchval("SELECT pg_backend_pid()")
