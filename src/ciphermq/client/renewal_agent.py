@@ -36,6 +36,7 @@ from ciphermq.crypto.pki.renewal_request import (
     RenewalRequest,
     encode_answer,
     holder_of,
+    is_later,
     parse_answer,
 )
 from ciphermq.crypto.pki.renewing import RenewalOutcome, RenewalResult
@@ -219,6 +220,31 @@ async def _serve(authority: Authority, connection: ShortConnection, run: Renewal
             await _publish(connection, outcome)
         if count - len(holders) >= _MAX_SURPLUS:
             raise CertificateError(f"this server has sent {_MAX_SURPLUS} forged or old requests")
+    await _publish_missing(authority, connection, _certificates([], answers), answered=holders)
+
+
+async def _publish_missing(
+    authority: Authority,
+    connection: ShortConnection,
+    stored: list[x509.Certificate],
+    *,
+    answered: set[str],
+) -> None:
+    """Publish the renewed certificates that the server has lost, as after a restore.
+
+    A running client has its certificate, and asks for none. But its next start may be from an old
+    copy of its identity, and would fail until the run after that client's request. `stored` are the
+    server's certificates, and `answered` the holders whose requests this run has answered.
+    """
+    at_server = {holder_of(each): each for each in stored}
+    for certificate in renewing.current_renewals(authority, now_ms()):
+        holder = holder_of(certificate)
+        present = at_server.get(holder)
+        if holder not in answered and (present is None or is_later(certificate, present)):
+            answer = encode_answer([certificate])
+            await connection.request(
+                frames.RenewalPut, holder=holder, certificates=answer, refusal=""
+            )
 
 
 async def _catch_up(authority: Authority, connection: ShortConnection, run: RenewalRun) -> None:

@@ -168,6 +168,18 @@ def test_revoking_a_former_file_revokes_its_renewals(
     assert len(result(capsys, made, "ca", "revoke", file, "--reason", reason)["revoked"]) == count
 
 
+@pytest.mark.parametrize("named", [0, 1])
+def test_superseding_a_replaced_key_revokes_all_its_certificates(
+    tmp_path: Path, capsys: Capture, named: int
+) -> None:
+    made = enrolled_deployment(tmp_path, ["alice", "bob"], days_ago=21)
+    renewing.decide(made.authority, request_of(made, "alice", now_ms()), now_ms())
+    old = [each["serial"] for each in result(capsys, made, "ca", "list", "alice")]
+    result(capsys, made, "identity", "renew", "alice", "--new-key")
+    done = result(capsys, made, "ca", "revoke", old[named], "--reason", "superseded")
+    assert sorted(each["serial"] for each in done["revoked"]) == sorted(old)
+
+
 def test_identity_renew_takes_several_names_or_all_that_expire(
     tmp_path: Path, capsys: Capture, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -291,17 +291,19 @@ async def test_an_expired_client_is_admitted_only_for_its_renewal(tmp_path: Path
         for name in ("expired", "long-expired", "early"):
             with pytest.raises(AccessRefused, match=r"expired on|valid from"):
                 await greet(broker, without_dates(made, name))
-        assert await ask(made, broker, "expired", frames.CrlGet)
+        for name in ("expired", "long-expired"):
+            assert await ask(made, broker, name, frames.CrlGet)
         for kind, members in [
             (frames.KeyGet, {"client": "alice"}),
             (frames.Declare, {"queue": {"name": "jobs"}}),
             (frames.Consume, {"queue": "expired"}),
             (frames.RenewalList, {}),
         ]:
-            with pytest.raises(AccessRefused, match="expired on"):
-                await ask(made, broker, "expired", kind, **members)
-        for name in ("long-expired", "early", "revoked"):
-            with pytest.raises(CipherMQError, match=r"grace period|valid from|revoked"):
+            for name in ("expired", "long-expired"):
+                with pytest.raises(AccessRefused, match="expired on"):
+                    await ask(made, broker, name, kind, **members)
+        for name in ("early", "revoked"):
+            with pytest.raises(CipherMQError, match=r"valid from|revoked"):
                 await ask(made, broker, name, frames.CrlGet)
         with pytest.raises(CertificateError, match="grace period"):
             await connect(broker.url, identity=made.load("long-expired"))

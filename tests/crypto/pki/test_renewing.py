@@ -208,6 +208,21 @@ def test_a_replaced_key_stays_replaced(ca: Authority) -> None:
     assert decided(ca, lost.asks(23), 23).result == "key-replaced"
 
 
+@pytest.mark.parametrize("result", ["revoked", "key-replaced"])
+def test_a_retired_key_needs_no_operator_after_its_grace_period(ca: Authority, result: str) -> None:
+    old = Holder(ca, "alice")
+    (last,) = decided(ca, old.asks(21), 21).certificates
+    if result == "revoked":
+        ca.issue_crl(now_ms=day(22), revoke=[last.serial_number])
+    else:
+        Holder(ca, "alice", 22, replace=True)
+    outcomes = [decided(ca, old.asks(at), at) for at in (80, 82)]
+    assert [(each.result, each.needs_operator) for each in outcomes] == [
+        (result, True),
+        (result, False),
+    ]
+
+
 def test_an_expired_certificate_needs_a_recovery_within_the_grace_period(ca: Authority) -> None:
     alice, bob = Holder(ca, "alice"), Holder(ca, "bob")
     later = Holder(ca, "a.example", 10)

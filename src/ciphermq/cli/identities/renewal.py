@@ -222,8 +222,9 @@ def renew(
 
     `ciphermq service install renewal` sets up a timer that runs this command every hour. The
     results are logged to ca/renewal.log. The exit status is 1 if a broker or a --mounts directory
-    could not be updated, or if the request of an enrolled client or server was refused. As a
-    unit of systemd, the command waits up to five minutes for a broker that is down.
+    could not be updated, or if the request of an enrolled client or server was refused. A request
+    of a revoked or replaced key is only logged once that key's grace period has ended. As a unit of
+    systemd, the command waits up to five minutes for a broker that is down.
     """
     from ciphermq._common import systemd
     from ciphermq.cli.common.loop import run
@@ -281,7 +282,7 @@ def broker_of(deployment: Deployment, url: str | None) -> tuple[str, str]:
 def warn_of_lapsed(authority: CaDirectory, names: Iterable[str]) -> None:
     """Warn of clients whose certificates have been expired for longer than the grace period.
 
-    Those clients can't ask for a renewal any more, so they would appear in no other output.
+    Those clients may have stopped asking for a renewal, and then appear in no other output.
     """
     before_ms = now_ms() - authority.enrolment.grace_days * DAY * 1000
     newest = (authority.newest(name) for name in names)

@@ -62,11 +62,16 @@ class RenewalOutcome(NamedTuple):
     certificates: tuple[x509.Certificate, ...] = ()
     """The certificates to publish for the holder, or an empty tuple if the request is refused."""
     holder: str = ""
+    is_retired_key: bool = False
+    """Whether the request's key is revoked or replaced, and the grace period of its newest
+    certificate has ended. A forgotten process or a thief can send such requests forever.
+    """
 
     @property
     def needs_operator(self) -> bool:
         """Whether the request was refused for a reason that an operator should look into."""
-        return not self.certificates and self.result is not RenewalResult.NOT_ENROLLED
+        is_expected = self.is_retired_key or self.result is RenewalResult.NOT_ENROLLED
+        return not self.certificates and not is_expected
 
     def fields(self) -> dict[str, object]:
         """Return the outcome as a dict that can be written as JSON."""
@@ -104,6 +109,10 @@ def decide(authority: Authority, data: bytes, now_ms: int) -> RenewalOutcome:
         newest = tuple(newest_of(authority, history, now_ms) for history in histories)
         result, reason = _judge(authority, request, histories, now_ms)
         outcome = RenewalOutcome(result, name_of(newest[0]), reason, holder=holder_of(newest[0]))
+        if result in (RenewalResult.REVOKED, RenewalResult.KEY_REPLACED):
+            end_ms = max(dates.validity_ms(each)[1] for each in histories[0])
+            grace_ms = authority.enrolment.grace_days * dates.DAY_MS
+            return outcome._replace(is_retired_key=now_ms > end_ms + grace_ms)
         if result is RenewalResult.REPEATED:
             return outcome._replace(certificates=newest)
         if result is RenewalResult.RENEWED:
@@ -258,6 +267,23 @@ def newest_of(
     revoked = authority.revocation_list().serials
     usable = [c for c in history if dates.has_begun(c, now_ms) and c.serial_number not in revoked]
     return max(reversed(usable), key=lambda each: each.not_valid_before_utc, default=history[-1])
+
+
+def current_renewals(authority: CaDirectory, now_ms: int) -> list[x509.Certificate]:
+    """Return the valid certificate of each enrolled client whose certificate has been renewed.
+
+    A client that also has a certificate for TLS is left out, because it needs both in one answer.
+    """
+    found = []
+    for name in authority.enrolment.clients:
+        last, tls_only = authority.newest(name), authority.newest(name, only_connects=True)
+        if last is None or (tls_only is not None and now_ms < tls_only.not_after_ms):
+            continue
+        history = history_of(authority, last.certificate)
+        newest = newest_of(authority, history, now_ms)
+        if len(history) > 1 and now_ms in range(*dates.validity_ms(newest)):
+            found.append(newest)
+    return found
 
 
 def name_of(certificate: x509.Certificate) -> str:

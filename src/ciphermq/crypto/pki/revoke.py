@@ -134,11 +134,26 @@ def revoke(
     while True:
         if is_theft or renews:
             targets = _with_same_keys(authority, targets, any_name=is_theft)
+        else:
+            # After a planned change of key, old copies of the identity still have the old key's
+            # earlier certificates. So a replaced key loses all its certificates, for any reason.
+            replaced = [each for each in targets if _has_replaced_key(authority, each)]
+            others = _with_same_keys(authority, replaced, any_name=False)
+            targets = list({each.serial: each for each in (*targets, *others)}.values())
         entries = authority.revocations()
         done = {one.serial_number for one in entries if not is_theft or reason_in(one) is reason}
         if not (serials := [each.serial for each in targets if each.serial not in done]):
             return targets
         authority.issue_crl(now_ms=now_ms, revoke=serials, reason=reason)
+
+
+def _has_replaced_key(authority: CaDirectory, target: RevocationTarget) -> bool:
+    """Return whether the CA has since certified another key for the target's client."""
+    own = target.issued
+    if own is None or not own.is_client:
+        return False
+    kind = [one for one in authority.issued_to(own.name) if one.only_connects == own.only_connects]
+    return bool(kind) and kind[-1].certificate.public_key() != own.certificate.public_key()
 
 
 def _with_same_keys(

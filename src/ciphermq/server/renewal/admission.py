@@ -40,9 +40,15 @@ def why_only_renewal(verifier: ChainVerifier, der: bytes, now_ms: int) -> Refuse
     crl = crls[0]
     if now_ms >= end_ms:
         expired = f"the certificate expired on {dates.to_text(end_ms)}"
-        if crl.grace_days is None or now_ms > end_ms + crl.grace_days * dates.DAY_MS:
-            raise CertificateError(
-                f"{expired}, and no grace period is left: run `ciphermq identity renew` where the "
+        lapsed = f"{expired}, and no grace period is left"
+        if not crl.grace_days:
+            raise CertificateError(f"{lapsed}: run `ciphermq identity renew` where the CA is")
+        # The peer may have started from an old copy of an identity that has been renewed ever
+        # since. Only the CA knows the holder's newest certificate, and whether that one's grace
+        # period has ended. So the peer may ask for a renewal, however old its own certificate is.
+        if now_ms > end_ms + crl.grace_days * dates.DAY_MS:
+            return AccessRefused(
+                f"{lapsed}: unless the CA has renewed it, run `ciphermq identity renew` where the "
                 "CA is"
             )
         return AccessRefused(f"{expired}: run `ciphermq ca renew --recover` where the CA is")
