@@ -85,7 +85,8 @@ def connect(
             The default is `$CIPHERMQ_URL`, else the identity's URL.
         identity: An `Identity`, the path of its directory, or its name. A name is looked up in the
             deployment's directory (`$CIPHERMQ_HOME`), and then among the user's own identities. The
-            default is `$CIPHERMQ_IDENTITY`, else the only identity there is.
+            default is `$CIPHERMQ_IDENTITY`, else the only identity there is. An identity in
+            `$CIPHERMQ_IDENTITY_SECRET` is found by its name, and counts as the only one.
         passphrase: Opens the identity's keys. The default is `$CIPHERMQ_PASSPHRASE`, or what the
             command in `$CIPHERMQ_PASSPHRASE_COMMAND` prints.
         wait: How long to retry while the broker is unreachable; `math.inf` retries forever. By

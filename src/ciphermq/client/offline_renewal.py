@@ -15,7 +15,9 @@ from weakref import WeakKeyDictionary
 from ciphermq._common import clock
 from ciphermq._common.process import greenlets, threads
 from ciphermq.client.environment import URL_VARIABLE
+from ciphermq.client.identity import files, variable
 from ciphermq.client.identity.identity import Identity
+from ciphermq.crypto.pki import dates
 from ciphermq.errors import CertificateError, CipherMQError, ClockWrong
 from ciphermq.transport.options import LinkOptions
 
@@ -28,7 +30,17 @@ _next_attempt: WeakKeyDictionary[Identity, float] = WeakKeyDictionary()
 
 
 def check_or_renew(identity: Identity) -> None:
-    """Check the identity's certificate. If it is not valid, try to renew it through the broker."""
+    """Check the identity's certificate. If it is not valid, try to renew it through the broker.
+
+    An identity that comes from a variable passes with an expired certificate, unless that is known
+    to be revoked. Each new process starts with such a certificate, and must be able to add messages
+    while the broker is down.
+    """
+    has_expired = clock.now_ms() >= dates.validity_ms(identity.certificate)[1]
+    if has_expired and variable.is_unpacked(identity.path):
+        if (revoked := identity.directory.revocation()) is not None:
+            raise CertificateError(f"{revoked}: {files.ANOTHER_KEY.format(identity.name)}")
+        return
     try:
         identity.check(clock.now_ms())
     except (CertificateError, ClockWrong) as error:

@@ -27,6 +27,7 @@ from ciphermq._common import limits
 from ciphermq.client import connecting
 from ciphermq.client.client import Client
 from ciphermq.client.environment import HOME_VARIABLE, IDENTITY_VARIABLE, URL_VARIABLE
+from ciphermq.client.identity.variable import SECRET_VARIABLE
 from ciphermq.client.sync.loop import called, running_loop
 from ciphermq.errors import UsageError
 from ciphermq.kombu import celery_hooks
@@ -193,5 +194,6 @@ def _key_of(settings: ConnectionSettings) -> Hashable:
     directory = None
     with suppress(OSError):  # the working directory was deleted
         directory = Path.cwd()
-    environment = tuple(map(os.environ.get, variables))
+    # An error report may show this key, so it has only a hash of the variable with private keys.
+    environment = (*map(os.environ.get, variables), hash(os.environ.get(SECRET_VARIABLE)))
     return os.getpid(), directory, environment, settings.url, settings.identity, settings.timeout

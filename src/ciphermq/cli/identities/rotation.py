@@ -144,7 +144,7 @@ def _chosen(access: ConnectionOptions, *, everybody: bool) -> list[Path]:
 
     home = home_directory(access.home)
     if not everybody:
-        paths = [lookup.find_for_client(access.identity, access.home)]
+        paths = [lookup.find_to_change(access.identity, access.home, "a schedule")]
     elif not (paths := [path for path in lookup.known(home) if path.parent == home / "identities"]):
         raise IdentityNotFound(f"no identity in {home}: make one with `ciphermq identity add`")
     for path in paths:

@@ -21,7 +21,7 @@ from ciphermq._common import clock, limits
 from ciphermq._common.hints import shell_words
 from ciphermq._common.telemetry import get_logger
 from ciphermq._common.telemetry.local_variables import holds_secrets
-from ciphermq.client.identity import files
+from ciphermq.client.identity import files, variable
 from ciphermq.client.identity.directory import IdentityDirectory, store_crl
 from ciphermq.client.identity.files import IdentitySettings
 from ciphermq.client.identity.group_files import GroupFiles
@@ -542,7 +542,11 @@ class Identity:
 
         Returns:
             The signed key record of the new key.
+
+        Raises:
+            UsageError: The identity comes from $CIPHERMQ_IDENTITY_SECRET, and would lose the key.
         """
+        variable.refuse_change(self.path, "a new key")
         self.keys.rotate(self.suite)
         return self.make_key_record(now_ms)
 
@@ -671,6 +675,12 @@ class Identity:
     def _renewal(self) -> str:
         if self.settings.dedicated_issuer:
             return "see why its issuer has not renewed the files"
+        if variable.is_unpacked(self.path):
+            return (
+                f"the broker has no newer one for {variable.SECRET_VARIABLE}. Run `ciphermq ca "
+                "renew` on the CA's machine, as its timer does every hour: that suffices after the "
+                "broker has lost data, and otherwise says why the CA refuses"
+            )
         if self.verifier.renews:
             return (
                 "run `ciphermq ca renew --recover` on the CA's machine, or `ciphermq identity "

@@ -572,7 +572,8 @@ def connect(
             The default is `$CIPHERMQ_URL`, else the identity's URL.
         identity: An `Identity`, the path of its directory, or its name. A name is looked up in the
             deployment's directory (`$CIPHERMQ_HOME`), and then among the user's own identities. The
-            default is `$CIPHERMQ_IDENTITY`, else the only identity there is.
+            default is `$CIPHERMQ_IDENTITY`, else the only identity there is. An identity in
+            `$CIPHERMQ_IDENTITY_SECRET` is found by its name, and counts as the only one.
         **options: `passphrase`, `wait`, `connect_timeout`, `request_timeout`, `send_timeout`,
             `close_timeout` and `send_window`, which are passed to `ciphermq.connect`.
 
