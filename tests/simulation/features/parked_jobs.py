@@ -1,7 +1,9 @@
 """A service with a key schedule sends itself reminders for the coming months, which then pass.
 
 Under faults, the service cancels some reminders, and the broker may lose its data. No reminder may
-wait at the broker for more than a week, run early, be lost, or keep an old key alive.
+wait at the broker for more than a week, run early, be lost, or keep an old key alive. In half
+of the runs, the operator also replaces the service's key as the manual says, and revokes the old
+certificate.
 """
 
 from __future__ import annotations
@@ -19,13 +21,18 @@ import ciphermq
 from ciphermq._common.clock import now_ms
 from ciphermq._common.limits import DAY
 from ciphermq.client import maintenance
-from ciphermq.client.outbox import polling, row_states
+from ciphermq.client.outbox import key_usage, polling, row_states
+from ciphermq.client.outbox.base import store_of
+from ciphermq.client.sending.batching import DUE_GRAIN
+from ciphermq.crypto.pki import names
 from ciphermq.protocol.cmq2.frames import Frame, PublishFrame
+from ciphermq.protocol.envelope import read_header
 from ciphermq.server.engine.embedded import EmbeddedEngine
 from ciphermq.server.server import Server
 from simulation.applications import Application
 from simulation.broker import TappedConnection
 from simulation.features import Feature
+from simulation.features._ca import CaOperator
 from simulation.features._store_loss import lose_store
 from simulation.features.services import running
 from simulation.ledger import Ledger
@@ -42,6 +49,10 @@ _DAYS: Final = 100
 """More than the default `max_retention_days`, after which a reminder's first key is gone."""
 _LEAD_MS: Final = (7 * DAY + 60) * 1000
 _POLL: Final = 0.25
+_REWRITE_POLLS: Final = 60
+"""How often the operator looks for the end of the re-encryption. If faults keep the service from
+finishing by then, the operator revokes nothing.
+"""
 
 
 @dataclass
@@ -64,6 +75,9 @@ class Parking:
     """How long before its due time a batch has reached the broker, at most."""
     dead_letters: int = 0
     alerts: list[str] = field(default_factory=list)
+    has_revoked: bool = False
+    only_under_old_key: list[int] = field(default_factory=list)
+    """The reminders whose only copies at the broker had the old signature at its revocation."""
 
 
 class ParkedJobs(Feature):
@@ -77,6 +91,8 @@ class ParkedJobs(Feature):
         super().__init__(world)
         self.record = world.ledger.record(Parking)
         self._worker = Worker(self)
+        self._published: list[tuple[int, bytes]] = []
+        """The due time of each delayed batch, and the hash of its signer's certificate."""
 
     @classmethod
     def adjust(cls, plan: Plan, choices: random.Random) -> Plan:
@@ -115,13 +131,18 @@ class ParkedJobs(Feature):
         if isinstance(frame, PublishFrame) and frame.due_ms:
             wait_ms = frame.due_ms - now_ms()
             self.record.longest_wait_ms = max(self.record.longest_wait_ms, wait_ms)
+            signer = read_header(frame.sealed).certificate_sha256
+            self._published.append((frame.due_ms, signer))
         return (frame,)
 
     async def operate(self) -> None:
         """Add the reminders, and let the first weeks pass while faults happen."""
         choices = self.choices
+        new_key_after = choices.randrange(1, _REMINDERS) if choices.random() < 0.5 else None
         for number in range(_REMINDERS):
             days = _DAYS - 1 if number == 0 else choices.choice((1, 6, 8, 12, 30, 60))
+            if number == new_key_after:
+                days = 6  # so that the broker has a reminder when the key changes
             reminder = Reminder(days + choices.random() - 0.5)
             if number and choices.random() < 0.3:
                 reminder.cancel_at = self.world.scheduler.now + choices.uniform(0, 3)
@@ -129,6 +150,39 @@ class ParkedJobs(Feature):
             await asyncio.sleep(choices.uniform(0, _SECONDS / _REMINDERS))
             if number in (4, 8):
                 self.pass_days()
+            if number == new_key_after:
+                await self._replace_key()
+
+    async def _replace_key(self) -> None:
+        """Make a key, restart the service, wait for the re-encryption, and then revoke."""
+        await asyncio.sleep(self.choices.choice((0, 1, 2)))
+        world, ca = self.world, CaOperator(self.world)
+        serials = ca.serials(NAME)
+        old = world.deployment.load(NAME).signer.certificate_sha256
+        ca.renew_with_new_key(NAME)
+        if (process := world.programs[NAME].process).alive:
+            process.kill()
+        for _ in range(_REWRITE_POLLS):
+            await asyncio.sleep(_POLL)
+            if self._worker.needs_none_of(serials):
+                break
+        else:
+            return
+        ca.revoke(serials)
+        ca.copy_crl_to_broker()
+        world.happened("revoked a replaced certificate", NAME)
+        self.record.has_revoked = True
+        for number, reminder in enumerate(self.record.reminders):
+            is_waiting = reminder.due_ms > now_ms() and not reminder.is_cancelled
+            if is_waiting and self._signers_of(reminder) == {old}:
+                self.record.only_under_old_key.append(number)
+
+    def _signers_of(self, reminder: Reminder) -> set[bytes]:
+        return {
+            signer
+            for due_ms, signer in self._published
+            if abs(due_ms - reminder.due_ms) <= 2 * DUE_GRAIN * 1000
+        }
 
     async def conclude(self) -> None:
         record, entries = self.record, self.world.timeline.entries
@@ -167,6 +221,18 @@ class Worker(Application):
     def rows(self, source: str) -> list[object]:
         with closing(sqlite3.connect(self.file)) as db:
             return db.execute(f"SELECT 1 FROM {source}").fetchall()
+
+    def needs_none_of(self, serials: Iterable[int]) -> bool:
+        """Return whether `outbox status` names none of these certificates, and all is sent."""
+        if not any(each.message_id for each in self._reminders):
+            return False
+        with closing(sqlite3.connect(self.file)) as db:
+            outbox = ciphermq.Outbox(db)
+            needed = store_of(outbox).read(key_usage.read()).certificates
+            if outbox.status().waiting or needed.keys() & map(names.format_serial, serials):
+                return False
+        is_lost = f"again_ms = {row_states.LOST} AND sent_ms = 0"
+        return not self.rows(f"ciphermq_outbox_waiting WHERE {is_lost}")
 
     def unfinished(self) -> str | None:
         if any(each.cancel_at or not each.message_id for each in self._reminders):
@@ -229,9 +295,22 @@ def a_distant_job_needs_no_old_key(ledger: Ledger) -> Iterator[str]:
     record = ledger.record(Parking)
     if record.longest_wait_ms > _LEAD_MS:
         yield f"a reminder reached the broker {record.longest_wait_ms / DAY / 1000:.1f} days early"
+    if record.has_revoked:
+        return  # the revoked copies are dead letters, which keep their keys until they are dropped
     if record.dead_letters:
         yield f"the reminders have left {record.dead_letters} dead letters"
     yield from record.alerts
+
+
+@with_an_honest_broker
+def a_reminder_is_signed_again_before_the_old_key_is_revoked(ledger: Ledger) -> Iterator[str]:
+    for number in ledger.record(Parking).only_under_old_key:
+        yield f"reminder {number} was at the broker only with the revoked signature"
+
+
+@breach_of(a_reminder_is_signed_again_before_the_old_key_is_revoked)
+def _not_sent_again(ledger: Ledger) -> None:
+    ledger.record(Parking).only_under_old_key.append(0)
 
 
 @breach_of(a_parked_job_has_its_effect_once_and_not_early)
