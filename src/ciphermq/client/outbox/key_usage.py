@@ -35,7 +35,9 @@ def read() -> Operation[KeyUsage]:
     """Count the messages that are waiting, can be retried, or are kept for resending."""
     waiting = yield from count_waiting()
     messages = Counter(waiting)
-    sealed_keys = dict((yield Sql("SELECT id, sealed FROM ciphermq_outbox_key")))
+    sealed_keys: dict[bytes, bytes] = dict(
+        (yield Sql("SELECT id, sealed FROM ciphermq_outbox_key"))
+    )
     if (yield from failed_payloads.has_table()):
         may_be_sent = (
             f"SELECT id, route FROM ciphermq_outbox_failed f WHERE {failed_payloads.MAY_BE_SENT}"

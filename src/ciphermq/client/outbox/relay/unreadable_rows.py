@@ -61,7 +61,8 @@ def report(database: RelayDatabase, errors: Mapping[bytes, CipherMQError]) -> No
     The missing keys are also recorded in the database, for `ciphermq outbox status`.
     """
     missing = [key_id for key_id, error in errors.items() if isinstance(error, KeyMissing)]
-    if missing or database.read(key_usage.read_missing()):
+    recorded = database.read(key_usage.read_missing())
+    if missing or recorded:
         database.write(key_usage.store_missing(missing))
     if not errors:
         return
