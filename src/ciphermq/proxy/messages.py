@@ -220,6 +220,8 @@ class Report(msgspec.Struct, frozen=True, kw_only=True):
     pools: Mapping[int, tuple[int, int]]
     next_id: int
     accepting: bool
+    lacks_identity: bool = False
+    """Whether the worker refuses every client, because it is strict and has loaded no identity."""
 
 
 class HandoverState(msgspec.Struct, frozen=True, kw_only=True):

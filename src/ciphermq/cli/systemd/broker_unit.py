@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
 from pathlib import Path
 from typing import Final
 
@@ -61,12 +60,12 @@ def make_unit(config: Path, name: str, user: str) -> units.Unit:
         user=user,
         command=units.command_line(words),
         protection=units.hardening([Path(words[0]), *writable]),
-        writable=" ".join(units.quoted(str(path)) for path in _outermost(writable)),
+        writable=" ".join(units.quoted(str(path)) for path in units.outermost(writable)),
     )
-    owned = _outermost([config.parent, settings.storage.directory])
+    owned = units.outermost([config.parent, settings.storage.directory])
     logs = settings.logging.directory
     if logs is not None and not any(map(logs.is_relative_to, owned)) and _gets_logs(user, logs):
-        owned = _outermost([*owned, logs])
+        owned = units.outermost([*owned, logs])
     keys = [each for top in owned for each in key_search.kept_from_broker(top, settings)]
     # A configuration can name shell commands that fetch secrets, and `ciphermq backup` and others
     # may run those commands as root. CipherMQ refuses to do that if the broker's user can change
@@ -95,9 +94,3 @@ def _gets_logs(user: str, directory: Path) -> bool:
             "logging.directory to a directory of the broker's own"
         )
     return own == entries
-
-
-def _outermost(paths: Iterable[Path]) -> list[Path]:
-    """Return `paths` without those that lie inside another of them."""
-    every = set(paths)
-    return sorted(path for path in every if every.isdisjoint(path.parents))

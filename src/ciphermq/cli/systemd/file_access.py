@@ -40,7 +40,10 @@ def _check_reachable(unit: units.Unit, opened: Sequence[Path], *, installs: bool
 
     If the unit is only printed or is written elsewhere, just warn: it may be for another machine.
     """
-    if (reason := units.unreachable(unit.user, unit.needed, opened=opened)) is None:
+    # The modes within `unit.owned` don't matter, because the user becomes the owner there.
+    on_the_way = {directory for path in unit.needed for directory in path.parents}
+    own = [each for each in on_the_way if any(map(each.is_relative_to, unit.owned))]
+    if (reason := units.unreachable(unit.user, unit.needed, opened=[*opened, *own])) is None:
         return
     if installs and sys.platform == "linux":
         raise UsageError(reason)
@@ -60,7 +63,9 @@ def _directories_to_make_passable(unit: units.Unit) -> list[Path]:
     found = set()
     for path in unit.owned:
         for deployment in map(Deployment, path.parents[:2]):
-            if os.path.isdir(deployment.ca):  # noqa: PTH112 - `Path.is_dir` can raise
+            # An identity that was copied with its parents keeps their modes, but has no CA nearby.
+            is_copy = deployment.home.name == "ciphermq" and path.parent == deployment.identities
+            if is_copy or os.path.isdir(deployment.ca):  # noqa: PTH112 - `Path.is_dir` can raise
                 found |= {deployment.home, deployment.identities}.intersection(path.parents)
     closed = [directory for directory in found if not units.may_enter(unit.user, directory)]
     return list(filter(_has_only_private_entries, sorted(closed)))

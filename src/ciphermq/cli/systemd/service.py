@@ -119,8 +119,10 @@ def install(
     """Write a systemd unit, and print the commands that start it.
 
     A broker needs `--config`, the path of its config.toml. A proxy keeps its configuration in
-    /var/lib/ciphermq-proxy unless `--config` names another file. `renewal`, on the CA's machine,
-    is a timer that runs `ciphermq ca renew` every hour; `--url` and `--mounts` apply to that timer.
+    /var/lib/ciphermq-proxy unless `--config` names another file. If the proxy seals, its user
+    becomes the owner of the identity in that file, and its unit gets CIPHERMQ_PASSPHRASE_COMMAND.
+    `renewal`, on the CA's machine, is a timer that runs `ciphermq ca renew` every hour; `--url` and
+    `--mounts` apply to that timer.
 
     Name your own service as for `ciphermq run`. It runs in the current directory, with the identity
     in CIPHERMQ_IDENTITY, or else the identity that has the module's name. The unit's user becomes

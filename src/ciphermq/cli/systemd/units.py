@@ -121,6 +121,20 @@ def variable(name: str, value: str) -> str:
     return f"Environment={quoted(f'{name}={value}')}\n"
 
 
+def working_directory(directory: Path) -> str:
+    """Return the unit's line that sets its working directory."""
+    # systemd doesn't support quoting in WorkingDirectory, so some paths can't be written there.
+    if not str(directory).isprintable() or str(directory).endswith((" ", "\\")):
+        raise UsageError(f"systemd can't use {str(directory)!r} as a working directory: rename it")
+    return f"WorkingDirectory={str(directory).replace('%', '%%')}\n"
+
+
+def outermost(paths: Iterable[Path]) -> list[Path]:
+    """Return `paths` without those that lie inside another of them."""
+    every = set(paths)
+    return sorted(path for path in every if every.isdisjoint(path.parents))
+
+
 def owner(path: Path) -> str:
     """Return the name of the user who owns `path`, or the number of a user without a name."""
     try:
@@ -154,6 +168,11 @@ def may_enter(user: str, directory: Path) -> bool:
 def may_write(user: str, directory: Path) -> bool:
     """Return whether `user` may create files in `directory`."""
     return _is_permitted(user, directory, stat.S_IWOTH)
+
+
+def may_read(user: str, file: Path) -> bool:
+    """Return whether the mode of `file` lets `user` read it."""
+    return _is_permitted(user, file, stat.S_IROTH)
 
 
 def _is_permitted(user: str, directory: Path, permission: int) -> bool:

@@ -129,6 +129,14 @@ class SealingService:
             for each in self.directory.expiry.expiries(self._record_names(self.directory))
         ]
 
+    @property
+    def refuses_everybody(self) -> bool:
+        """Whether the proxy is strict and has loaded no identity, so that it can serve nobody.
+
+        Without `strict`, the proxy still serves the virtual hosts that have no rules.
+        """
+        return self.settings.strict and self.directory is None
+
     def covers(self, vhost: str) -> bool:
         """Whether this proxy encrypts or decrypts the virtual host's messages."""
         return vhost in self.settings.vhosts

@@ -236,6 +236,9 @@ class MetricsPage:
         return Response(page(status), MEDIA_TYPE)
 
     def _health(self, status: ProxyStatus) -> Response:
+        if any(report is not None and report.lacks_identity for report in status.sample.reports):
+            reason = "the proxy is strict, and has loaded no identity to seal with: see its log"
+            return text(HTTPStatus.SERVICE_UNAVAILABLE, reason)
         if all(report is not None and report.accepting for report in status.sample.reports):
             return text(HTTPStatus.OK, "ok")
         return text(HTTPStatus.SERVICE_UNAVAILABLE, "not all workers take new connections")
