@@ -11,8 +11,8 @@ from __future__ import annotations
 
 import gc
 import threading
-from collections.abc import Callable, Iterable, Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Callable, Iterable
+from contextlib import suppress
 from contextvars import ContextVar
 from typing import Any, Final, Protocol
 from weakref import WeakKeyDictionary, WeakSet
@@ -55,31 +55,35 @@ class _CallLocks:
         self.has_rolled_back = False
         """Whether we have rolled back a transaction that the call had left open."""
 
-    def release_after_failure(self, error: BaseException) -> None:
-        self._end_queries(has_failed=True)
-        self._warn_of_writers()
-        self._roll_back_writers()
+    def release(self, error: BaseException | None) -> None:
+        """Release the locks of a call that has raised `error`, or that has returned."""
+        self._end_queries(has_failed=error is not None)
         inside_atomic = django_connections.inside_atomic()
-        # The service keeps the error until it has recorded the failure. The error's traceback keeps
-        # the handler's variables, and so any lock on a connection that we don't know. A generator
-        # among those variables must end now too, or it would end a later call's `atomic` block.
+        if has_writers := self._has_write_lock():
+            _log.warning(
+                "a handler has left a transaction open, which holds SQLite's write lock: it is "
+                "rolled back, unless another thread commits it within the handler's timeout",
+                remedy="open each session in a `with` block, and commit before the handler returns",
+            )
+        # A lock may belong to an object that only a traceback or a reference cycle keeps alive.
+        # Freeing that object ends its transaction, even on a connection that we don't know. A
+        # generator must end now too, or its exit would later end another call's `atomic` block.
         with self._call.deadline.paused():
-            if inside_atomic or self._is_locked():
-                local_variables.remove_from(error)
-                gc.collect()  # sessions, results and tasks are in reference cycles
-        self._discard(inside_atomic)
-
-    def release_after_return(self) -> None:
-        self._end_queries(has_failed=False)
-        self._warn_of_writers()
-        inside_atomic = django_connections.inside_atomic()
-        if inside_atomic or self._has_write_lock():
-            # Nobody can commit a session that the handler has just dropped. Only a reference cycle
-            # keeps that session alive, and SQLAlchemy rolls it back when it is freed.
-            gc.collect()
-        self._discard(inside_atomic)
-        self._wait_for_commit()
-        self._roll_back_writers()
+            if inside_atomic or has_writers or (error is not None and self._is_locked()):
+                if error is not None:
+                    local_variables.remove_from(error)
+                gc.collect()
+        for connection in inside_atomic:
+            django_connections.discard(connection)
+        if error is None:
+            self._wait_for_commit()
+        for connection in (uncommitted := list(filter(_is_writing, self.writers))):
+            connection.connection.driver_connection.rollback()
+            # The application may still have the session. If it went on, it would commit only the
+            # second half of its transaction. An invalidated connection raises an error instead.
+            connection.invalidate()
+        self.has_rolled_back |= bool(inside_atomic or uncommitted)
+        self._call.has_handler_ended = True
 
     def _end_queries(self, *, has_failed: bool) -> None:
         for reference in self.queries.keyrefs():
@@ -93,14 +97,6 @@ class _CallLocks:
     def _has_write_lock(self) -> bool:
         return any(map(_is_writing, self.writers))
 
-    def _warn_of_writers(self) -> None:
-        if self._has_write_lock():
-            _log.warning(
-                "a handler has left a transaction open, which holds SQLite's write lock: it is "
-                "rolled back, unless another thread commits it within the handler's timeout",
-                remedy="open each session in a `with` block, and commit before the handler returns",
-            )
-
     def _wait_for_commit(self) -> None:
         """Give another thread time to commit, because the message is about to count as done."""
         # The wait has a deadline of its own, because a job that returns after its timeout still
@@ -108,19 +104,6 @@ class _CallLocks:
         end = clock.source.monotonic() + self._call.handler_timeout
         while self._has_write_lock() and clock.source.monotonic() < end:
             clock.source.sleep(_POLL_INTERVAL)
-
-    def _roll_back_writers(self) -> None:
-        for connection in list(filter(_is_writing, self.writers)):
-            connection.connection.driver_connection.rollback()
-            # The application may still have the session. If it went on, it would commit only the
-            # second half of its transaction. An invalidated connection raises an error instead.
-            connection.invalidate()
-            self.has_rolled_back = True
-
-    def _discard(self, inside_atomic: list[Any]) -> None:
-        for connection in inside_atomic:
-            django_connections.discard(connection)
-            self.has_rolled_back = True
 
 
 _current: ContextVar[_CallLocks | None] = ContextVar("ciphermq_call_locks", default=None)
@@ -145,12 +128,9 @@ def run(call: HandlerCall, work: Callable[[], object], is_locked: Callable[[], b
         finally:
             _current.reset(token)
     except BaseException as error:
-        locks.release_after_failure(error)
+        locks.release(error)
         raise
-    else:
-        locks.release_after_return()
-    finally:
-        call.has_handler_ended = True
+    locks.release(None)
     return locks.has_rolled_back
 
 
@@ -177,24 +157,6 @@ class LeakCollector:
         self._stalled_checks = self._stalled_checks + 1 if is_stalled else 0
         if 0 < self._stalled_checks <= _COLLECTIONS:
             gc.collect()
-
-
-@contextmanager
-def releasing_locks(call: HandlerCall) -> Iterator[None]:  # TEMPORARY
-    """Wrap a job's call, until `ClaimedCaller` uses `run`."""
-    locks = _CallLocks(call, bool)
-    token = _current.set(locks)
-    try:
-        yield
-    except BaseException as error:
-        locks.release_after_failure(error)
-        raise
-    finally:
-        _current.reset(token)
-    locks.release_after_return()
-    if locks.has_rolled_back:
-        call.has_succeeded = False
-        raise TimeoutError("the handler has left a transaction open")
 
 
 def note_rollback() -> None:
