@@ -89,7 +89,9 @@ def faults_of_attributes(entry: Entry) -> Iterator[str]:
     assigned = {
         name
         for base in entry.value.__mro__
-        for name in getattr(getattr(base.__init__, "__code__", None), "co_names", ())
+        for name in getattr(
+            getattr(inspect.unwrap(base.__init__), "__code__", None), "co_names", ()
+        )
     }
     for name in sorted(items.get("Attributes", {}).keys() - fields - assigned):
         yield f"Attributes names the unknown {name}"
