@@ -218,7 +218,7 @@ def wrap(
     check_source(pin_source, "--pin-source")
     chosen = discovery.key_id(key_id)
     if identity is not None:
-        path = lookup.find_for_client(identity, home)
+        path = lookup.find_to_change(identity, home, "a change of its keys' protection")
         opened_token = _token_of(path, module, token, pin_file, pin_source)
         needed = (path / files.WRAPPED).exists()
         phrase = passphrases.existing(passphrase_file, f"the private keys in {path}", needed=needed)
@@ -264,7 +264,7 @@ def unwrap(
     identity = _target_identity(file, identity, out)
     passphrases.refuse_both(passphrase_file, no_passphrase=no_passphrase)
     if identity is not None:
-        path = lookup.find_for_client(identity, home)
+        path = lookup.find_to_change(identity, home, "a change of its keys' protection")
         opened_token = _token_of(path, module, None, pin_file)
         address = opened_token.address
         if token not in {None, address.label, address.serial}:

@@ -66,7 +66,7 @@ def of_identity(
     from ciphermq.client.identity import files, lookup
     from ciphermq.crypto.pki.keyfile import PasswordFile
 
-    path = lookup.find_for_client(name, home)
+    path = lookup.find_to_change(name, home, "a new passphrase")
     if (path / files.HSM_WRAPPED).exists():
         raise UsageError(
             f"a hardware token opens the keys in {path}, so they have no passphrase. To give them "
