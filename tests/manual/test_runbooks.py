@@ -1,4 +1,7 @@
-"""Each runbook runs as written, on a production set-up whose certificates were renewed once."""
+"""Each runbook runs as written, on a production set-up whose certificates were renewed once.
+
+The runbooks for a client's stolen or lost key are in the suite of `support.key_changes`.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +20,7 @@ import pytest
 from cryptography.hazmat.primitives.serialization import Encoding
 from machines import SET_UP, TIMEOUT, Machines, machines
 
-from ciphermq import Identity, Receipts, Service, deployment, sync
+from ciphermq import Identity, Service, deployment, sync
 from ciphermq._common import clock
 from ciphermq._common.limits import DAY
 from ciphermq.client.identity import files
@@ -25,12 +28,10 @@ from ciphermq.crypto.keystore.passphrase import CHEAP
 from ciphermq.crypto.pki.authority import CaDirectory
 from ciphermq.errors import (
     CertificateError,
-    CertificateKeyChanged,
     KeyRecordError,
     TransportError,
     UntrustedSender,
 )
-from ciphermq.testing.processes import free_port
 from support.user import runbooks
 from support.user.runbooks import running
 from support.waiting import until
@@ -104,10 +105,6 @@ class Production:
         with self.client(name) as client, client.receiver(limit=count) as got:
             return [message.text for message in got]
 
-    def dead_letters(self, name: str) -> list[str]:
-        with self.client(name) as client:
-            return [row["dead"]["reason"] for row in client.peek(f"dead.{name}")]
-
     def steal(self, name: str) -> None:
         shutil.copytree(self.root / "app" / name, self.root / "app/thief")
 
@@ -150,33 +147,6 @@ def production(
     made.send("waiting")
     assert len(list(made.root.glob("app/*/state/*/cert.pem"))) == 2
     return made
-
-
-@pytest.mark.parametrize("has_files", [True, False])
-def test_the_runbook_locks_out_a_stolen_client(production: Production, has_files: bool) -> None:
-    production.steal("billing")
-    production.send("forged", "thief", "shop")
-    shutil.copytree(production.root / "app/shop", production.root / "app/unconfirmed")
-    if not has_files:
-        shutil.rmtree(production.root / "app/billing")
-    other = "If its directories are gone" if has_files else "Make new keys"
-    production.follow("runbooks/stolen-keys", "A stolen client key", without=other)
-    production.check_refused("thief")
-    production.send("genuine", "billing", "shop")
-    assert production.receive(1, "shop") == ["genuine"]
-    assert production.dead_letters("shop") == ["sender-revoked"]
-    with pytest.raises(CertificateKeyChanged):
-        production.send("refused", "unconfirmed")
-    production.send("later")
-    if has_files:
-        assert production.receive(2) == ["waiting", "later"]
-    else:
-        assert production.receive(1) == ["later"]
-        assert production.dead_letters("billing") == ["unknown-key"]
-    with production.client("billing") as billing, pytest.MonkeyPatch.context() as patch:
-        patch.setenv("CIPHERMQ_STATE_HOME", str(production.root / "app/thief/state"))
-        stolen = billing.identity.load(production.root / "app/thief/identity")
-        assert billing.identity.current_key.key_id not in stolen.keyring
 
 
 def test_the_runbook_revokes_a_stolen_broker_and_keeps_its_messages(production: Production) -> None:
@@ -314,60 +284,6 @@ def test_the_runbook_restores_the_ca_and_keeps_its_revocations(production: Produ
     production.check_refused("shop")
     assert production.receive(1) == ["kept"]
     assert "warning" not in production.do(TIMER)
-
-
-def test_services_go_on_after_the_runbook_for_a_lost_key(
-    machines: Machines, capsys: pytest.CaptureFixture[str]
-) -> None:
-    """Alice runs throughout. Bob's Outbox has more old rows than a page holds."""
-    home = deployment.make(
-        Path("ciphermq"), now_ms=clock.now_ms(), passphrase=None, port=free_port()
-    )
-    machines.do("ciphermq identity add alice bob --no-passphrase")
-    machines.start(["server", "--config", str(home.config)]).wait_for("ciphermq ready on", TIMEOUT)
-    operator = Production(machines, capsys)
-    move, replace, cancel, *confirm = runbooks.commands(
-        "runbooks/ca", "A client's private key is lost"
-    )
-    handled: dict[str, list[str]] = {"alice": [], "bob": []}
-
-    def service(name: str) -> Service:
-        receipts = Receipts(resend_after=0.5)
-        made = Service(name, database=f"{name}.db", identity=home.identity(name), receipts=receipts)
-
-        @made.handler(senders=["alice", "bob"])
-        def note(text: str, db: object) -> None:
-            handled[name].append(text)
-
-        return made
-
-    def send(sender: Service, to: str, text: str, key: str | None = None) -> str:
-        with sender.transaction() as db:
-            return sender.send(db, text, to=to, key=key)
-
-    def wait_until_done(sender: Service, sent: list[str]) -> None:
-        until(lambda: all(sender.state(each).status == "done" for each in sent), seconds=TIMEOUT)
-
-    alice, bob = service("alice"), service("bob")
-    with running(alice):
-        with running(bob):
-            wait_until_done(alice, [send(alice, "bob", "first")])
-        lost = [send(bob, "alice", "lost", key) for key in (None, "account") * 150]
-        orders = [send(alice, "bob", f"before {number}") for number in range(3)]
-        operator.do(move.partition("#")[0])
-        operator.do(replace)
-        operator.do(cancel)
-        bob = service("bob")
-        invoices = [send(bob, "alice", "invoice", key) for key in (None, "account")]
-        with running(bob):
-            for command in confirm:
-                operator.do(command.partition("#")[0])
-            orders.append(send(alice, "bob", "trusted"))
-            wait_until_done(alice, orders)
-            wait_until_done(bob, invoices)
-            assert {bob.state(each).status for each in lost} == {"failed"}
-    assert sorted(handled["bob"]) == ["before 0", "before 1", "before 2", "first", "trusted"]
-    assert handled["alice"] == ["invoice", "invoice"]
 
 
 def test_a_retired_service_is_locked_out_and_gets_no_messages(production: Production) -> None:

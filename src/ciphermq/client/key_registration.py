@@ -13,7 +13,9 @@ from ciphermq._common.process.threads import in_thread
 from ciphermq._common.telemetry import get_logger
 from ciphermq.client.connection.broker_connection import BrokerConnection
 from ciphermq.client.identity.identity import Identity
+from ciphermq.client.identity.replaced_keys import has_replaced
 from ciphermq.crypto import key_records
+from ciphermq.crypto.pki import names
 from ciphermq.errors import (
     CipherMQError,
     ConnectionLost,
@@ -177,9 +179,8 @@ class KeyRegistration:
         except CipherMQError:
             return record  # the broker's record is not a valid one of this identity
         if (keys := self._identity.scheduled_keys) is not None:
-            return (
-                known if keys.prefers(newest, record) else self._successor(record, newest.version)
-            )
+            stays = not self._is_of_replaced_key(known) and keys.prefers(newest, record)
+            return known if stays else self._successor(record, newest.version)
         if newest.version <= keyrecord.parse(record).record.version:
             return record
         if newest.key_id == self._identity.current_key.key_id:
@@ -200,6 +201,21 @@ class KeyRegistration:
             f"another copy of {self._identity.name!r} has made a newer key, which is not in "
             f"{self._identity.path}: copy the identity from that machine again (`ciphermq identity "
             "export`), or run `ciphermq keys renew` here to return to this key"
+        )
+
+    def _is_of_replaced_key(self, known: bytes) -> bool:
+        """Return whether our certificate key has replaced the key that has signed `known`.
+
+        An identity that was made again after the loss of its keys has none of the former seeds. The
+        broker's record must not count as the work of another copy then.
+        """
+        identity = self._identity
+        # A dedicated issuer changes the certificate key at each renewal, while the seed stays.
+        if identity.settings.dedicated_issuer:
+            return False
+        theirs = names.load(keyrecord.parse(known).chain[0])
+        return theirs.public_key() != identity.certificate.public_key() and not has_replaced(
+            identity, theirs, identity.certificate, if_same_age=True
         )
 
     def _is_of_former_key(self, signed: SignedRecord[KeyRecord]) -> bool:

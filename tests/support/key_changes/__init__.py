@@ -1,0 +1,1 @@
+"""The conformance suite for changes of keys. `conformance.py` describes it."""
