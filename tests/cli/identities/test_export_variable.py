@@ -94,6 +94,7 @@ def test_a_groups_owner_is_refused(made: Deployment, capsys: Capture) -> None:
         "keys schedule",
         "keys schedule --off",
         "keys renew --new-key",
+        "keys prune --older-than 1",
         "identity request shop --new-key",
         "identity passphrase shop",
         "identity export shop --variable",
@@ -105,4 +106,12 @@ def test_a_change_that_the_next_start_would_undo_is_refused(
 ) -> None:
     platform.start(value_of(template, "shop"))
     assert run(command.split()) == 2
+    assert "CIPHERMQ_IDENTITY_SECRET" in capsys.readouterr().err
+
+
+def test_a_new_pin_comes_with_a_warning(
+    template: Deployment, platform: Platform, capsys: Capture
+) -> None:
+    platform.start(value_of(template, "shop"))
+    assert run(["keys", "trust", "bank", "--fingerprint", "ab" * 32]) == 0
     assert "CIPHERMQ_IDENTITY_SECRET" in capsys.readouterr().err

@@ -202,6 +202,7 @@ def trust(
     """
     from ciphermq.crypto import key_records
 
+    _warn_if_forgotten(access)
     if one_x:
         if fingerprint is None:
             raise UsageError(
@@ -248,6 +249,7 @@ def forget(
     The trusted key of a client's certificate can't be removed, because a malicious broker could
     then offer a different key. Replace such a key with `keys trust`.
     """
+    _warn_if_forgotten(access)
     if not _trust_file(access).forget_v1(name):
         raise UnknownReceiver(f"no 1.x key of {name!r} is trusted")
     report(f"The 1.x key of {name} is removed.", {"client": name}, as_json=as_json)
@@ -339,7 +341,10 @@ def prune(
     still waits in a queue, as a dead letter or at a sender is lost. The current key is kept. So are
     the keys that `keys schedule` manages, which are deleted automatically.
     """
+    from ciphermq.client.identity import variable
+
     identity = load_identity(access)
+    variable.refuse_change(identity.path, "the deletion of its keys")
     # The records of this identity's own groups are encrypted for some of its keys. Keep those keys,
     # because the identity needs them to change the groups.
     keep = identity.groups.own_keys()
@@ -356,6 +361,19 @@ def _check_terminal() -> None:
     # that the broker offers.
     if not sys.stdin.isatty():
         raise UsageError("there is no terminal to compare fingerprints at: use --fingerprint")
+
+
+def _warn_if_forgotten(access: ConnectionOptions) -> None:
+    """Warn if the identity comes from a variable, and so keeps no change of its trusted keys."""
+    from ciphermq.client.identity import variable
+
+    if variable.is_set() and variable.is_unpacked(_own_path(access)):
+        print(
+            f"warning: the identity comes from {variable.SECRET_VARIABLE}, so only this machine "
+            "knows of this change, until it restarts. Run the command where the identity was "
+            "exported, and export it again",
+            file=sys.stderr,
+        )
 
 
 def _own_path(access: ConnectionOptions) -> Any:
