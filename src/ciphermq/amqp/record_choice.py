@@ -20,8 +20,9 @@ from ciphermq._common import limits
 from ciphermq._common.clock import now_ms
 from ciphermq._common.hints import shell_words
 from ciphermq.client.identity.identity import Identity
+from ciphermq.client.identity.replaced_keys import has_replaced, is_revoked
 from ciphermq.crypto.keystore import signatures
-from ciphermq.crypto.pki import dates, names
+from ciphermq.crypto.pki import names
 from ciphermq.errors import CertificateError, IdentityError, KeyRecordMalformed, UsageError
 from ciphermq.protocol import grouprecord, keyrecord
 from ciphermq.protocol.keyrecord import KeyRecord
@@ -72,7 +73,7 @@ def choose_key_record(identity: Identity, exported: bytes | None, path: Path) ->
     # sealing key don't count, because a thief may have chosen both.
     if not has_same_key:
         is_later = new.version < old.version <= now_ms() + _SKEW_MS
-        if _has_replaced(identity, certificate, identity.certificate, if_same_age=is_later):
+        if has_replaced(identity, certificate, identity.certificate, if_same_age=is_later):
             raise _outdated_certificate(identity, path)
         # With a dedicated issuer, senders require versions to rise across certificate keys.
         return _after(identity, record, old) if identity.settings.dedicated_issuer else record
@@ -84,8 +85,8 @@ def choose_key_record(identity: Identity, exported: bytes | None, path: Path) ->
         raise _outdated_sealing_key(identity, path)
 
     # 4. This copy knows both sealing keys, so the record that serves senders better wins.
-    is_usable = old.not_before_ms <= now_ms() + _SKEW_MS and not _is_revoked(identity, certificate)
-    if is_usable and _is_revoked(identity, identity.certificate):
+    is_usable = old.not_before_ms <= now_ms() + _SKEW_MS and not is_revoked(identity, certificate)
+    if is_usable and is_revoked(identity, identity.certificate):
         raise _outdated_certificate(identity, path)
     if is_usable and _is_as_current(identity, old, record):
         return exported
@@ -115,7 +116,7 @@ def choose_group_record(identity: Identity, record: bytes, exported: bytes | Non
     own_certificate = names.load(own.chain[0])
     stays = theirs.record.version > own.record.version
     if certificate.public_key() != own_certificate.public_key():
-        stays = _has_replaced(identity, certificate, own_certificate, if_same_age=stays)
+        stays = has_replaced(identity, certificate, own_certificate, if_same_age=stays)
     return exported if stays else record
 
 
@@ -137,32 +138,8 @@ def _after(identity: Identity, record: bytes, old: KeyRecord) -> bytes:
     return record
 
 
-def _has_replaced(
-    identity: Identity, other: x509.Certificate, own: x509.Certificate, *, if_same_age: bool
-) -> bool:
-    """Return whether the key of the certificate `other` has replaced the key of `own`.
-
-    A CA stops renewing a client's key when it certifies another one, so the later certificate has
-    the current key. Certificates are dated in whole seconds; `if_same_age` decides a tie.
-    """
-    other_ms, own_ms = (dates.to_ms(each.not_valid_before_utc) for each in (other, own))
-    if _is_revoked(identity, other) or other_ms > now_ms() + _SKEW_MS:
-        return False
-    if _is_revoked(identity, own):
-        return True
-    return if_same_age if other_ms == own_ms else other_ms > own_ms
-
-
 def _is_trusted(identity: Identity, certificate: x509.Certificate) -> bool:
     return any(names.issued_by(certificate, each) for each in identity.verifier.authorities)
-
-
-def _is_revoked(identity: Identity, certificate: x509.Certificate) -> bool:
-    try:
-        identity.verifier.check_not_revoked(certificate)
-    except CertificateError:
-        return True
-    return False
 
 
 def _is_signed(

@@ -36,7 +36,7 @@ _NEEDS_NEW_CONTEXT: Final = "restart the program, or give its socket a new conte
 _log = get_logger("zmq")
 
 
-class OwnCertificate:
+class ContextCertificate:
     """The certificate that a context presents, and the files in which its successor will appear."""
 
     def __init__(self, files: tls.OwnFiles, authority: Path, role: Role) -> None:

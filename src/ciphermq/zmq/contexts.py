@@ -20,7 +20,7 @@ from ciphermq.client.identity import files
 from ciphermq.crypto.pki import dates, keyfile, names, pem
 from ciphermq.errors import PassphraseError, UsageError
 from ciphermq.transport import tls
-from ciphermq.zmq.certificate_reload import OwnCertificate, Role
+from ciphermq.zmq.certificate_reload import ContextCertificate, Role
 from ciphermq.zmq.crl_reload import CrlFiles
 from ciphermq.zmq.protocol.blocks import ALPN
 from ciphermq.zmq.reloading import follow_files
@@ -168,7 +168,7 @@ def _of_identity(
     elif passphrase is not None:
         raise UsageError("this identity is open already: it needs no passphrase")
     authority = identity.path / files.CA_CERTIFICATES
-    own = OwnCertificate(identity.tls_files(), authority, "client")
+    own = ContextCertificate(identity.tls_files(), authority, "client")
     context = identity.ssl_context(protocols=(ALPN,), tls_1_2=tls_1_2)
     for sentence in identity.warnings(clock.now_ms()):
         _log.warning(sentence, directory=str(identity.path))
@@ -184,14 +184,16 @@ def _of_identity(
 
 def _own(
     certificate: Path, key: Path, password: str | None, authority: Path, role: Role
-) -> OwnCertificate:
+) -> ContextCertificate:
     # The paths are made absolute, because the program may change its working directory later.
     absolute = certificate.absolute()
-    return OwnCertificate(tls.OwnFiles(lambda: absolute, key.absolute(), password), authority, role)
+    return ContextCertificate(
+        tls.OwnFiles(lambda: absolute, key.absolute(), password), authority, role
+    )
 
 
 def _follow(
-    context: ssl.SSLContext, own: OwnCertificate | None, crl: Path | None, authority: Path
+    context: ssl.SSLContext, own: ContextCertificate | None, crl: Path | None, authority: Path
 ) -> None:
     """Warn of the faults in the files that `context` has loaded, and make it load newer files."""
     if own is not None:

@@ -16,14 +16,14 @@ from typing import Any
 from ciphermq._common import limits
 from ciphermq.crypto.pki.crl import RevocationList
 from ciphermq.transport import revoked_peers
-from ciphermq.zmq.certificate_reload import OwnCertificate
+from ciphermq.zmq.certificate_reload import ContextCertificate
 from ciphermq.zmq.crl_reload import CrlFiles
 
 
 class ReloadingContext(ssl.SSLContext):
     """A context whose files may be replaced while it is in use. See `follow_files`."""
 
-    _own: OwnCertificate | None
+    _own: ContextCertificate | None
     _crl_files: CrlFiles | None
     _next_check: float
     _locks: dict[int, threading.RLock]
@@ -31,7 +31,7 @@ class ReloadingContext(ssl.SSLContext):
     thread was holding it.
     """
 
-    def follow(self, own: OwnCertificate | None, crl_files: CrlFiles | None) -> None:
+    def follow(self, own: ContextCertificate | None, crl_files: CrlFiles | None) -> None:
         """Start watching the files, which this context has already loaded."""
         self._own = own
         self._crl_files = crl_files
@@ -72,7 +72,7 @@ class ReloadingContext(ssl.SSLContext):
 
 
 def follow_files(
-    context: ssl.SSLContext, own: OwnCertificate | None, crl_files: CrlFiles | None
+    context: ssl.SSLContext, own: ContextCertificate | None, crl_files: CrlFiles | None
 ) -> None:
     """Make `context`, which has already read its files, load their successors."""
     context.__class__ = ReloadingContext

@@ -19,7 +19,7 @@ from ciphermq.errors import CertificateError
 _log = get_logger("proxy.sealing")
 
 
-class ClientCertificates:
+class ClientRevocationCheck:
     """What one worker knows about the revocation of its clients' certificates."""
 
     def __init__(self, identity: Identity) -> None:

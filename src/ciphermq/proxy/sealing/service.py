@@ -18,7 +18,7 @@ from ciphermq.proxy.amqp import methods
 from ciphermq.proxy.amqp.tuning import Tune
 from ciphermq.proxy.messages import SealingExpiry
 from ciphermq.proxy.model import Listener, SealingSettings
-from ciphermq.proxy.sealing.client_certificates import ClientCertificates
+from ciphermq.proxy.sealing.client_certificates import ClientRevocationCheck
 from ciphermq.proxy.sealing.connection import SealedConnection
 from ciphermq.proxy.sealing.endpoint import SealingEndpoint
 from ciphermq.proxy.sealing.rules import VhostRules
@@ -47,7 +47,7 @@ class SealingService:
         self.settings = settings
         self.rules: dict[str, VhostRules] = {}
         self.directory: Directory | None = None
-        self.certificates: ClientCertificates | None = None
+        self.certificates: ClientRevocationCheck | None = None
         self._error: CipherMQError | None = None
         self._outage = OutageLog(_log, "the identity is reloaded again")
         self.warned: set[str] = set() if former is None else former.warned
@@ -73,7 +73,7 @@ class SealingService:
     def _use(self, directory: Directory, former: SealingService | None = None) -> None:
         settings = self.settings
         self.directory, self._error = directory, None
-        self.certificates = self.certificates or ClientCertificates(directory.identity)
+        self.certificates = self.certificates or ClientRevocationCheck(directory.identity)
         for vhost in settings.vhosts:
             own = settings.of(vhost)
             if former is not None and vhost in former.rules and own == former.settings.of(vhost):

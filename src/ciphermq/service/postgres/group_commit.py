@@ -64,7 +64,7 @@ class GroupCommit(Generic[T, R]):
             return self._run_alone(item)
         return group.results.result()[place]
 
-    def _join(self, item: T) -> tuple[_Group[T, R], int]:
+    def _join(self, item: T) -> tuple[_CommitGroup[T, R], int]:
         """Add the item to the open group, or to a new one. Return the group, and the item's place
         in that group.
         """
@@ -73,7 +73,7 @@ class GroupCommit(Generic[T, R]):
             # A group whose transaction could not begin has ended without being closed.
             if slot.group is None or slot.group.results.done():
                 items: list[T] = []
-                slot.group = _Group(items, self._start(self._close_and_run(slot, items)))
+                slot.group = _CommitGroup(items, self._start(self._close_and_run(slot, items)))
             slot.group.items.append(item)
             return slot.group, len(slot.group.items) - 1
 
@@ -102,7 +102,7 @@ class GroupCommit(Generic[T, R]):
         return self._connection.start(operation, lock_wait_ms=_LOCK_WAIT_MS)
 
 
-class _Group(NamedTuple, Generic[T, R]):
+class _CommitGroup(NamedTuple, Generic[T, R]):
     """The items of one transaction, and that transaction's outcome."""
 
     items: list[T]
@@ -114,4 +114,4 @@ class _GroupSlot(Generic[T, R]):
 
     def __init__(self) -> None:
         self.lock = threading.Lock()
-        self.group: _Group[T, R] | None = None
+        self.group: _CommitGroup[T, R] | None = None
