@@ -65,4 +65,7 @@ def test_other_written_pages_name_no_old_release() -> None:
     rows = re.findall(r"^\| (\S+) \| `([0-9a-f]{7})", section(PAGE, "Releases"), re.MULTILINE)
     names = [name for row in rows for name in row]
     assert names
-    assert [(page.name, name) for page in pages for name in names if name in page.read_text()] == []
+    # The changelog has a heading for each release, and links to a version of Semantic Versioning.
+    allowed = re.compile(r"^## \S+ - [\d-]+$|semver\.org/\S+", re.MULTILINE)
+    texts = {page: allowed.sub("", page.read_text()) for page in pages}
+    assert [(page.name, name) for page in pages for name in names if name in texts[page]] == []

@@ -95,7 +95,7 @@ def of_ca(
     """Change the passphrase of an encrypted CA. Its key stays the same.
 
     An old copy of the CA still opens with the old passphrase. If its files may have been stolen,
-    make a new CA instead.
+    create a new CA instead.
     """
     from ciphermq.deployment import Deployment
 
