@@ -16,6 +16,7 @@ from ciphermq._common.telemetry import OutageLog, get_logger
 from ciphermq.amqp.expiry import ExpiryWatch
 from ciphermq.amqp.records import BrokerRecords, FolderRecords, RecordSource, source_of
 from ciphermq.client.environment import load_identity
+from ciphermq.client.identity import variable
 from ciphermq.client.identity.identity import Identity
 from ciphermq.crypto import fips
 from ciphermq.crypto.keystore.keyring import Keyring
@@ -350,4 +351,5 @@ def open_directory(identity: Identity | str | Path, keys: str | Path | Directory
     if isinstance(keys, Directory):
         return keys
     who = identity if isinstance(identity, Identity) else load_identity(identity, None)
+    variable.refuse_without_renewal(who.path, "sealed AMQP")
     return Directory(who, source_of(keys, who))

@@ -160,6 +160,7 @@ def _of_identity(
     # These are imported here, because a program that uses its own PEM files doesn't need the
     # message queue's client.
     from ciphermq.client.environment import load_identity
+    from ciphermq.client.identity import variable
     from ciphermq.client.identity.directory import POSTDATED_CRL
     from ciphermq.client.identity.identity import Identity
 
@@ -167,6 +168,7 @@ def _of_identity(
         identity = load_identity(identity, passphrase)
     elif passphrase is not None:
         raise UsageError("this identity is open already: it needs no passphrase")
+    variable.refuse_without_renewal(identity.path, "a ZeroMQ context")
     authority = identity.path / files.CA_CERTIFICATES
     own = ContextCertificate(identity.tls_files(), authority, "client")
     context = identity.ssl_context(protocols=(ALPN,), tls_1_2=tls_1_2)

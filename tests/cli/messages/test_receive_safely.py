@@ -12,15 +12,18 @@ import pytest
 
 from ciphermq.cli.main import run
 from ciphermq.cli.messages.executing import Command
+from ciphermq.client.environment import load_identity
 from ciphermq.client.identity.files import TokenSettings
 from ciphermq.protocol import payload
 from cli.live import broker, deployment, receive, send
 from support.queues.broker import Broker
 from support.queues.deployment import now_ms
+from support.security.self_renewal import enrolled_deployment
+from support.security.variables import Platform, platform, value_of
 
 pytestmark = pytest.mark.extended
 
-__all__ = ["broker", "deployment"]
+__all__ = ["broker", "deployment", "platform"]
 
 Capture = pytest.CaptureFixture[str]
 
@@ -87,13 +90,31 @@ def test_the_command_gets_no_secret(
     broker: Broker, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     assert send("bob", file_with(tmp_path, b"x\n")) == 0
-    for name in ("PIN", "PASSPHRASE", "IDENTITY_PASSPHRASE", "HEADER_OF_ANOTHER"):
+    for name in (
+        "PIN",
+        "PASSPHRASE",
+        "IDENTITY_PASSPHRASE",
+        "IDENTITY_SECRET",
+        "HEADER_OF_ANOTHER",
+    ):
         monkeypatch.setenv(f"CIPHERMQ_{name}", "withheld")
     assert receive("-n", 1, "--exec", f"env > {tmp_path}/env") == 0
     environment = (tmp_path / "env").read_text()
     assert "CIPHERMQ_SENDER=alice" in environment
     assert "CIPHERMQ_HOME=" in environment
     assert "=withheld" not in environment
+
+
+def test_the_command_gets_an_identitys_directory_in_place_of_its_variable(
+    platform: Platform, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    made = enrolled_deployment(tmp_path / "made", ["shop"], days_ago=1)
+    platform.start(value_of(made, "shop"))
+    identity = load_identity("shop", None)
+    passed_on = Command("true", identity)._environment
+    monkeypatch.delenv("CIPHERMQ_IDENTITY_SECRET")
+    monkeypatch.setenv("CIPHERMQ_IDENTITY", passed_on["CIPHERMQ_IDENTITY"])
+    assert load_identity(None, None).path == load_identity("shop", None).path == identity.path
 
 
 def test_the_command_does_not_get_the_variable_that_an_identity_names_for_its_pin(

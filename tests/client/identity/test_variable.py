@@ -18,7 +18,7 @@ import pytest
 
 from ciphermq.client.environment import load_identity
 from ciphermq.client.identity import variable, variable_directory, variable_value
-from ciphermq.errors import IdentityError, IdentityNotFound
+from ciphermq.errors import IdentityError, IdentityNotFound, UsageError
 from support.queues.deployment import Deployment, make_deployment
 from support.security.self_renewal import enrolled_deployment
 from support.security.variables import Platform, platform, value_of
@@ -202,3 +202,26 @@ def test_a_container_with_a_read_only_root_can_send(value: str) -> None:
     if done.returncode == 77 or done.stderr.startswith("unshare:"):
         pytest.skip("needs mount namespaces for users")
     assert done.stdout == "/dev/shm\n", done.stderr
+
+
+@pytest.mark.needs("amqp")
+def test_sealed_amqp_refuses_a_variable_at_once(
+    platform: Platform, value: str, tmp_path: Path
+) -> None:
+    """A sealer fetches no renewal, so it would work for a month and then stop."""
+    from ciphermq.amqp import AmqpOpener, AmqpSealer
+
+    platform.start(value)
+    with pytest.raises(UsageError, match=variable.SECRET_VARIABLE):
+        AmqpSealer("orders", "shop", "bank", keys=tmp_path)
+    with pytest.raises(UsageError, match=variable.SECRET_VARIABLE):
+        AmqpOpener("shop", rules="orders", senders="bank", keys=tmp_path)
+
+
+@pytest.mark.needs("zmq")
+def test_a_zeromq_context_refuses_a_variable_at_once(platform: Platform, value: str) -> None:
+    from ciphermq.zmq import client_context
+
+    platform.start(value)
+    with pytest.raises(UsageError, match=variable.SECRET_VARIABLE):
+        client_context(identity="shop")

@@ -86,6 +86,7 @@ def stopping_on_signals(stop: Callable[[], object]) -> Iterator[None]:
         yield
         # An idle worker can stop before the forwarded copy of its signal has arrived. That copy
         # would then kill the program during its own clean-up, so we wait a moment for the copy.
+        # The whole window would delay every stop, and by now no job is left to protect.
         if requests.count == 1 and (rest := SAME_REQUEST - requests.age) > 0:
             time.sleep(rest)
 

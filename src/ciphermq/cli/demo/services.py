@@ -114,7 +114,10 @@ async def opened(where: str) -> AsyncIterator[ServiceDatabase]:
         return
     import asyncpg
 
-    remote = await asyncpg.connect(where)
+    from ciphermq._common.asyncpg_home import skipping_closed_home
+
+    with skipping_closed_home():
+        remote = await asyncpg.connect(where)
     try:
         yield PostgresService(remote, where)
     finally:

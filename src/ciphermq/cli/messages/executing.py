@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 _SHELL: Final = "/bin/sh"
 _NOT_IN_NAMES: Final = re.compile(r"[^A-Z0-9]")
 _WITHHELD: Final = re.compile(
-    r"CIPHERMQ_(HEADER_.*|.*(PASSPHRASE|PASSWORD|PIN|_COMMAND))", re.IGNORECASE
+    r"CIPHERMQ_(HEADER_.*|IDENTITY_SECRET|.*(PASSPHRASE|PASSWORD|PIN|_COMMAND))", re.IGNORECASE
 )
 """The environment variables that the command doesn't inherit.
 
@@ -41,6 +41,8 @@ class Command:
     """A shell command that handles messages."""
 
     def __init__(self, text: str, identity: Identity) -> None:
+        from ciphermq.client.identity import variable
+
         self._text = text
         token = identity.settings.token
         source, _, pin_variable = (token.pin if token else "").partition(":")
@@ -49,6 +51,9 @@ class Command:
             for name, value in os.environ.items()
             if (source, pin_variable) != ("env", name)
         }
+        if variable.is_set() and variable.is_unpacked(identity.path):
+            # The command doesn't inherit the identity's variable, but may itself call `ciphermq`.
+            self._environment["CIPHERMQ_IDENTITY"] = str(identity.path)
 
     async def run(self, message: Message, *, capture: bool) -> tuple[int, bytes]:
         """Run the command for `message`.

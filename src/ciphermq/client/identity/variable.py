@@ -40,3 +40,14 @@ def refuse_change(path: Path, change: str) -> None:
             f"the identity comes from {SECRET_VARIABLE}, so {change} would be lost at the next "
             "start: use an identity that is kept on a disk"
         )
+
+
+def refuse_without_renewal(path: Path, program: str) -> None:
+    """Raise `UsageError` if the identity comes from the variable. `program` names a holder that
+    never fetches a renewed certificate, and so would stop when the variable's certificate expires.
+    """
+    if is_unpacked(path):
+        raise UsageError(
+            f"the identity comes from {SECRET_VARIABLE}, whose certificate {program} can't renew: "
+            "use an identity that is kept on a disk"
+        )
