@@ -15,7 +15,9 @@ from ciphermq.cli.main import run
 from ciphermq.client.database.operations import query
 from ciphermq.client.identity import enrol
 from ciphermq.client.identity.identity import Identity
+from ciphermq.client.outbox import key_usage
 from ciphermq.client.outbox.relay import active_relay, parking, row_reader, unreadable_rows
+from ciphermq.client.sending.sealing import Route
 from ciphermq.crypto.pki import names
 from ciphermq.crypto.pki.dates import DAY_MS
 from support.queues.services import Order, place
@@ -115,7 +117,7 @@ class Billing:
         }
 
     def sql(self, statement):
-        self.service._runner.database.update_history(query(statement))
+        return self.service._runner.database.update_history(query(statement))
 
     def messages(self, state, queue="billing"):
         return self.admin.queue_info(queue).get(f"messages_{state}", 0)
@@ -290,3 +292,44 @@ def test_other_rows_without_their_key_keep_their_order(billing, delay):
     assert (billing.calls, billing.failed(), billing.status()["waiting"]) == ([], {}, 2)
     billing.take_newer_key()
     until(lambda: {billing.service.state(job).status for job in jobs} == {"done"})
+
+
+def test_status_names_the_old_certificate_while_a_stored_batch_has_its_signature(
+    billing, monkeypatch
+):
+    monkeypatch.setattr(key_usage, "_BATCHES_READ_TOGETHER", 2)
+    old, queues = billing.serial, ["first", "second", "third"]
+    billing.broker.connect_sync("shop")
+    with billing.service.transaction() as db:
+        for queue in queues:
+            billing.service.send(db, Order(1), to="shop", queue=queue)
+    # These queues are missing, so the broker refuses the batches, which stay in the Outbox.
+    until(lambda: len(billing.sql("SELECT 1 FROM ciphermq_outbox_sealed")) == len(queues))
+    assert billing.status()["certificates"] == {old: len(queues)}
+    billing.make_new_key()
+    billing.stop()
+    billing.start()
+    until(lambda: billing.status()["certificates"].get(billing.serial) == len(queues))
+    assert billing.status()["certificates"][old] == len(queues)
+    billing.command("cancel", "--all", "--to", "shop")
+    until(lambda: old not in billing.command("status"))
+
+
+@in_sqlite
+def test_re_encryption_fails_no_row_because_of_a_route_from_before_a_restore(billing, monkeypatch):
+    remind(billing.service, delay=30 * DAY)
+    until(lambda: billing.status()["parked"] == MANY)
+    billing.stop()
+    billing.make_new_key()
+    real, calls = row_reader.RowReader.rewrite, []
+
+    def rewrite_with_outdated_routes(reader, *arguments):
+        if not calls:
+            reader._routes.update(dict.fromkeys(reader._routes, Route(["shop"], "", "shop")))
+        calls.append(arguments)
+        return real(reader, *arguments)
+
+    monkeypatch.setattr(row_reader.RowReader, "rewrite", rewrite_with_outdated_routes)
+    billing.start()
+    until(lambda: billing.status().get("certificates") == {billing.serial: MANY})
+    assert billing.failed() == {}

@@ -1,16 +1,16 @@
 """Tells an operator which certificates and keys an Outbox's messages depend on.
 
-A row is accepted only while the certificate that has signed its data key is not revoked. So an
-operator who replaces a key waits until no row depends on the old certificate. This module reads
+A row is accepted only while the certificate that has signed its data key is not revoked. A stored
+batch has a signature of its own, which it keeps when its rows are re-encrypted. So an operator who
+replaces a key waits until no row and no batch depends on the old certificate. This module reads
 only the database, and verifies nothing.
 """
 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Collection
-from contextlib import suppress
-from typing import NamedTuple
+from collections.abc import Collection, Mapping
+from typing import Final, NamedTuple
 
 from ciphermq.client.database.operations import Operation, Sql
 from ciphermq.client.outbox import marks
@@ -20,6 +20,8 @@ from ciphermq.crypto.pki import names
 from ciphermq.errors import CipherMQError
 
 # ruff: noqa: S608 - only constants are put into statements
+
+_BATCHES_READ_TOGETHER: Final = 16
 
 
 class KeyUsage(NamedTuple):
@@ -47,14 +49,55 @@ def read() -> Operation[KeyUsage]:
     if (yield from kept_payloads.has_table()):
         messages.update((yield from _count("count", kept_payloads.TABLE)))
         sealed_keys.update((yield Sql(kept_payloads.USED_KEYS)))
-    certificates: Counter[str] = Counter()
+    serials = {key_id: _serial_of(sealed_keys.get(key_id, b"")) for key_id in messages}
+    certificates = yield from _count_batches(serials)
     for key_id, count in messages.items():
-        with suppress(CipherMQError):  # the relay fails the rows of a damaged key as forged
-            serial = certificate_of(sealed_keys.get(key_id, b"")).serial_number
-            certificates[names.format_serial(serial)] += count
+        if serial := serials[key_id]:
+            certificates[serial] += count
     missing = yield from read_missing()
     key_missing = sum(count for key_id, count in waiting.items() if _mark(key_id) in missing)
     return KeyUsage(dict(sorted(certificates.items())), key_missing)
+
+
+def _serial_of(sealed: bytes) -> str:
+    """Return the serial number of a data key's or a batch's signer, or "" if it is damaged."""
+    try:
+        return names.format_serial(certificate_of(sealed).serial_number)
+    except CipherMQError:
+        return ""  # such messages fail whichever certificate is revoked
+
+
+def _count_batches(serials: Mapping[bytes, str]) -> Operation[Counter[str]]:
+    """Count the messages in unconfirmed batches, by the serial number of each batch's signer.
+
+    `serials` has the signer of each data key. A row whose data key has the same signer as its batch
+    is left out, because the caller counts that row.
+    """
+    certificates: Counter[str] = Counter()
+    after = 0
+    while page := (
+        yield Sql(
+            "SELECT seq, count, kept, sealed FROM ciphermq_outbox_sealed WHERE seq > $1::bigint"
+            f" ORDER BY seq LIMIT {_BATCHES_READ_TOGETHER}",
+            after,
+        )
+    ):
+        after = page[-1][0]
+        for _, count, kept, sealed in page:
+            if not (serial := _serial_of(sealed)):
+                continue
+            if not kept:  # the rows of an unencrypted Outbox are deleted when they enter a batch
+                certificates[serial] += count
+            elif set(serials.values()) != {serial}:
+                rows = yield Sql(
+                    "SELECT data_key, count - settled FROM ciphermq_outbox_waiting"
+                    " WHERE seq = ANY ($1::bigint[])",
+                    [int(seq) for seq in kept.split(",") if seq.strip().isdecimal()],
+                )
+                certificates[serial] += sum(n for key, n in rows if serials.get(key) != serial)
+        if len(page) < _BATCHES_READ_TOGETHER:
+            break
+    return +certificates
 
 
 def count_waiting() -> Operation[dict[bytes, int]]:
