@@ -199,7 +199,7 @@ def test_commands_with_a_token_refuse_or_warn(
     for command, warned in {
         f"identity add bob {token} --suite X25519 --no-passphrase": ["--suite"],
         f"identity request bob first {token} --suite P256": [],
-        f"identity request bob second {token} --new-key --pin-source env:PIN": ["--pin-source"],
+        f"identity request bob second --new-key --pin-source env:PIN": ["--pin-source"],
         "identity request bob third --module other.so --key 0a": ["--key", "--module"],
         "hsm list --pin-file secret": ["--pin-file"],
         "hsm make-key --id 0a --bits 4096": ["--bits"],
@@ -209,7 +209,12 @@ def test_commands_with_a_token_refuse_or_warn(
         assert warnings_of(capsys, command) == warned, command
     check_refused(capsys, "identity request bob --new-key", "--token other")
     check_refused(capsys, f"identity request bob --new-key {token}", "--signing-key new")
-    check_refused(capsys, "identity request alice", token)
+    check_refused(capsys, "identity request bob --new-key", token)
+    check_refused(capsys, "identity request bob --new-key", "--key 0a")
+    # alice keeps her keys in files, which the token encrypts.
+    assert warnings_of(capsys, f"identity request alice renewal {token}") == ["--token"]
+    check_refused(capsys, "identity request alice", "--token other")
+    check_refused(capsys, "identity request alice --new-key", token)
     assert run(["identity", "passphrase", "alice", "--new-passphrase-file", "secret"]) == 2
     assert "hsm unwrap" in capsys.readouterr().err
     assert warnings_of(capsys, "hsm unwrap -i alice --no-passphrase --token other") == ["--token"]

@@ -16,8 +16,13 @@ if TYPE_CHECKING:
     from ciphermq.client.identity.files import IdentitySettings
 
 _MAKE_ANEW: Final = (
-    "Make a new identity with these options in another directory (--to DIR), and have its request "
-    "signed with `ciphermq ca sign --replace`"
+    "Leave out the option to renew the identity as it is. To apply the option, make a new identity "
+    "in another directory (--to DIR), and have its request signed with `ciphermq ca sign --replace`"
+)
+_KEY_IN_FILE: Final = (
+    "Leave out the option to renew with a certificate key in a file, like the current one. To sign "
+    "on the token, make a new identity with --signing-key in another directory (--to DIR), and "
+    "have its request signed with `ciphermq ca sign --replace`"
 )
 
 
@@ -26,10 +31,15 @@ def check_token(settings: IdentitySettings, options: tokens.TokenOptions, *, new
     from ciphermq.client.identity import files
 
     name, held = repr(settings.name), settings.token
-    for option, value in (("--token", options.token), ("--key", options.key)):
-        if value is not None and settings.custody != files.PKCS11:
-            reason = f"the identity {name} exists, and keeps its keys in files"
-            raise unused_options.refusal(option, reason, _MAKE_ANEW)
+    is_own_token = held is not None and options.token in {held.label or None, held.serial or None}
+    if settings.custody != files.PKCS11:
+        reason = f"the identity {name} exists, and keeps its keys in files"
+        if options.key is not None:
+            raise unused_options.refusal("--key", reason, _MAKE_ANEW)
+        if options.token is not None and (new_key or not is_own_token):
+            raise unused_options.refusal("--token", reason, _MAKE_ANEW)
+        # A plain renewal makes no key, and may name the token that the identity uses anyway.
+        unused_options.warn_of({"--token": options.token}, f"{reason}. No key is made")
     if options.signing_key is not None and not settings.signs_on_token:
         reason = f"the identity {name} exists, and keeps its certificate's key in a file"
         raise unused_options.refusal("--signing-key", reason, _MAKE_ANEW)
@@ -39,9 +49,15 @@ def check_token(settings: IdentitySettings, options: tokens.TokenOptions, *, new
             raise unused_options.refusal(next(iter(given)), reason, _MAKE_ANEW)
         unused_options.warn_of(options.given_for_login(), reason)
         return
-    if options.token not in {None, held.label or None, held.serial or None}:
+    if options.token is not None and not is_own_token:
         reason = f"the identity {name} exists, and keeps its keys on {held.address()}"
         raise unused_options.refusal("--token", reason, _MAKE_ANEW)
+    # An identity that signs on its token can't have a new key here, which `enrol` explains.
+    if new_key and not settings.signs_on_token:
+        reason = f"--new-key writes the new certificate key of {name} to a file, not to the token"
+        for option, value in (("--token", options.token), ("--key", options.key)):
+            if value is not None:
+                raise unused_options.refusal(option, reason, _KEY_IN_FILE)
     unused_options.warn_of(
         {"--key": options.key, "--signing-key": options.signing_key},
         f"the identity {name} keeps the keys that it has on the token",
