@@ -6,6 +6,8 @@ import errno
 import os
 import shlex
 import stat
+import subprocess
+import sys
 from collections.abc import Callable
 from pathlib import Path
 from typing import NamedTuple
@@ -178,4 +180,21 @@ def test_both_passphrases_can_be_typed(holders: dict[str, Holder]) -> None:
             terminal.expect(prompt)
             terminal.type(typed, hidden=True)
         assert terminal.wait() == 0
+    assert holder.opens_with("second")
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("kind", ["identity", "ca"])
+def test_the_new_passphrase_may_come_through_a_pipe(holders: dict[str, Holder], kind: str) -> None:
+    holder = holders[kind]
+    words = [*holder.command, "--passphrase-file", "old", "--new-passphrase-file", "/dev/stdin"]
+    done = subprocess.run(
+        [sys.executable, "-m", "ciphermq", *words],
+        input="second\n",
+        capture_output=True,
+        text=True,
+        check=False,
+        timeout=60,
+    )
+    assert (done.returncode, done.stderr) == (0, "")
     assert holder.opens_with("second")
