@@ -199,7 +199,7 @@ def test_commands_with_a_token_refuse_or_warn(
     for command, warned in {
         f"identity add bob {token} --suite X25519 --no-passphrase": ["--suite"],
         f"identity request bob first {token} --suite P256": [],
-        f"identity request bob second --new-key --pin-source env:PIN": ["--pin-source"],
+        "identity request bob second --new-key --pin-source env:PIN": ["--pin-source"],
         "identity request bob third --module other.so --key 0a": ["--key", "--module"],
         "hsm list --pin-file secret": ["--pin-file"],
         "hsm make-key --id 0a --bits 4096": ["--bits"],
