@@ -193,10 +193,13 @@ class KeyChangeConformance:
         self, holder: Holder, traffic: Traffic
     ) -> None:
         traffic.hold(to_billing=holder.has_receipts or not holder.encrypts_messages)
+        holder.copy_machine("billing", "copy")  # the lost key turns up again later
         holder.stop("billing")
 
         holder.replace_lost_key()
         traffic.release()
+        holder.revoke_lost_key()
+        holder.check_locked_out("billing", "copy")
         traffic.flows()
         self.check_refusals(holder, billing={"unknown-key"})
 

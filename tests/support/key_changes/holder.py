@@ -144,6 +144,10 @@ class Holder(ABC):
     def replace_lost_key(self) -> None:
         """Make the identity of `billing` again, and start it."""
 
+    def revoke_lost_key(self) -> None:
+        """Revoke the key that `billing` has lost, and deliver the CRL."""
+        self.revoke_old_certificates()
+
     # --- for the subclasses -------------------------------------------------------------------
 
     @abstractmethod

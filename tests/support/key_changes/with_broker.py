@@ -155,6 +155,10 @@ class WithBroker(Holder):
         if not self.has_receipts:
             self.start("shop")
 
+    def revoke_lost_key(self) -> None:
+        self.supersede(_LOST)
+        self.await_crl()
+
 
 @contextmanager
 def _serving(machines: Machines) -> Iterator[None]:
