@@ -5,8 +5,10 @@ Each case runs for both writers of the folder: ``ciphermq keys export``, and a p
 
 from __future__ import annotations
 
+import re
 import shutil
 import time
+from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
@@ -15,7 +17,7 @@ import ciphermq.sync
 from ciphermq._common import clock
 from ciphermq.amqp.records import FolderRecords, export_records
 from ciphermq.cli.main import run
-from ciphermq.client.identity import enrol
+from ciphermq.client.identity import bundle, enrol
 from ciphermq.client.identity.identity import Identity
 from ciphermq.crypto import key_records
 from ciphermq.crypto.keystore.armour import armour
@@ -140,6 +142,24 @@ def test_the_record_of_a_key_that_was_deleted_here_gives_way(billing):
     assert former not in Identity.load(billing.at_home).keyring
     billing.write(billing.at_home)
     assert billing.has_exported(billing.at_home)
+
+
+def test_an_imported_identity_names_the_way_past_a_deleted_keys_record(tmp_path, monkeypatch):
+    billing = Billing(tmp_path, monkeypatch, export_records, scheduled=False)
+    billing.write(billing.at_home)
+    identity = Identity.load(billing.at_home)
+    identity.rotate_key(clock.now_ms())
+    billing.wait(5)
+    identity.keys.prune(clock.now_ms())
+    imported = tmp_path / "imported"
+    enrol.import_identity(bundle.unpack(enrol.export(billing.at_home)), imported, clock.now_ms())
+
+    with pytest.raises(IdentityError) as kept:
+        billing.write(imported)
+    named = re.search(r"was deleted before .*? remove (.*?), and export again", str(kept.value))
+    Path(named[1]).unlink()
+    billing.write(imported)
+    assert billing.has_exported(imported)
 
 
 def test_a_version_from_a_clock_that_was_ahead_is_exceeded(billing):

@@ -79,7 +79,9 @@ def choose_key_record(identity: Identity, exported: bytes | None, path: Path) ->
         return _after(identity, record, old) if identity.settings.dedicated_issuer else record
 
     # 3. Another copy has made a sealing key. Its record stays even after it has expired, because it
-    # is better that senders stop than that they return to the replaced key.
+    # is better that senders stop than that they return to the replaced key. An imported
+    # identity also gets here for a key that was deleted before its export. An export can't carry
+    # the ids of deleted keys, because release 2.0.0 refuses to import a file that it doesn't know.
     keys = identity.keys
     if not (keys.has_had(old.key_id) or keys.look_ahead(old.key_id, old.not_before_ms)):
         raise _outdated_sealing_key(identity, path)
@@ -171,8 +173,10 @@ def _outdated_certificate(identity: Identity, path: Path) -> IdentityError:
 
 def _outdated_sealing_key(identity: Identity, path: Path) -> IdentityError:
     return IdentityError(
-        f"{path} is kept, because it has a sealing key that {identity.path} never had, and senders "
-        "must not return to a replaced key. Run `ciphermq keys export` on the machine where "
+        f"{path} is kept, because it has a sealing key that {identity.path} doesn't know, and "
+        "senders must not return to a replaced key. If that key is a former one, which was deleted "
+        f"before this identity was imported or mounted here, remove {path}, and export again. "
+        "Otherwise run `ciphermq keys export` on the machine where "
         f"{identity.name!r} has that key. If that key is lost, run `ciphermq keys renew --new-key "
         f"--identity {shell_words(identity.path)}`, remove {path}, and export again"
     )
