@@ -72,6 +72,8 @@ class Directory:
         when a newer CRL can't be stored. The counter is part of `state`. So after an increment, the
         cached key records are verified again, and sealers replace their encryption keys.
         """
+        self.has_fetched_crls = False
+        """Whether the record source's CRLs have been fetched and installed at least once."""
         self.expiry = ExpiryWatch(identity, exported=not isinstance(source, BrokerRecords))
         self._source = source
         self._export_outage = OutageLog(_log, "the exported key record is renewed again")
@@ -187,6 +189,7 @@ class Directory:
                 # installed.
                 self.generation += 1
                 raise
+        self.has_fetched_crls = True
 
     def keys(self, names: Iterable[str]) -> list[ReceiverKey]:
         """Return the public keys of these receivers. Raises `KeyRecordError`, or the source's

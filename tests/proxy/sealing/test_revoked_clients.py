@@ -13,7 +13,7 @@ from ciphermq.proxy.model import ConsumeRule, SealingSettings
 from ciphermq.proxy.sealing.service import SealingService
 from ciphermq.testing.processes import free_port
 from support.queues.deployment import make_deployment
-from support.rabbit.amqp import Broker, Closed, connect
+from support.rabbit.amqp import Broker, Closed, Connection, connect, read_method
 from support.rabbit.proxy import Proxy
 from support.rabbit.sealed_amqp import Company
 from support.waiting import until_async
@@ -81,26 +81,103 @@ async def test_a_certificate_of_another_ca_is_admitted_with_one_warning(company,
     assert ["eve" in line for line in caplog.messages] == [True]
 
 
-@pytest.mark.extended
-async def test_a_new_crl_ends_the_open_sessions_of_the_revoked_certificate_only(company):
-    deployment = company.deployment
+async def test_a_client_admitted_during_an_outage_is_refused_at_the_first_fetch(company, caplog):
+    stolen = company.deployment.load("eve")
+    company.revoke("eve")
+    crl = company.keys / "crl.pem"
+    aside = crl.rename(company.keys / "aside")
+    crl.mkdir()  # reading the CRL fails now
+    service, refusals = service_of(company), []
+
+    def check_open_session():
+        refusals.append(service.refusal_of("/", stolen.certificate))
+
+    await service.refresh(check_open_session)
+    caplog.clear()
+    assert [await is_admitted(service, stolen) for _ in range(2)] == [True, True]
+    assert ["stored CRL" in line and "eve" in line for line in caplog.messages] == [True]
+
+    crl.rmdir()
+    aside.rename(crl)
+    await service.refresh(check_open_session)
+    assert [refusal and refusal.reply for refusal in refusals] == [None, 403]
+    caplog.clear()
+    assert await is_admitted(service, company.deployment.load("shop"))
+    assert not caplog.messages
+
+
+def tls_contexts(deployment, *names):
     contexts = {}
-    for name in ("eve", "shop"):
+    for name in names:
         contexts[name] = context = ssl.create_default_context(cafile=deployment.ca_dir / "ca.crt")
         directory = deployment.identity(name)
         context.load_cert_chain(directory / "cert.pem", directory / "key.pem")
+    return contexts
+
+
+def start_sealing(proxy, broker, company, *listener_options):
+    """Let `proxy` open billing's messages for clients with certificates, and return its port."""
+    deployment = company.deployment
+    proxy("BACKEND", "ADD", "rabbit", "dc", "127.0.0.1", str(broker.port))
+    proxy("FARM", "ADD", "main", "round-robin", "rabbit")
+    proxy("MAP", "DEFAULT", "main")
+    proxy("TLS", "INGRESS", "CERT_CHAIN_FILE", str(deployment.server_dir / "server.crt"))
+    proxy("TLS", "INGRESS", "KEY_FILE", str(deployment.server_dir / "server.key"))
+    proxy("TLS", "INGRESS", "CA_CERT_FILE", str(deployment.ca_dir / "ca.crt"))
+    proxy("TLS", "INGRESS", "VERIFY_MODE", "PEER")
+    proxy("LISTEN", "START_SECURE", str(port := free_port()), *listener_options)
+    proxy("SEAL", "IDENTITY", str(deployment.identity("billing")), str(company.keys))
+    proxy("SEAL", "CONSUME", "/", "orders", "orders", "shop")
+    return port
+
+
+@pytest.mark.extended
+async def test_a_client_that_seal_client_admits_is_shut_out_by_a_crl_or_by_delete(company):
+    contexts = tls_contexts(company.deployment, "eve", "shop")
+    async with Broker() as broker:
+        with Proxy(workers=1) as proxy:
+            # Behind a load balancer, no client counts as a program on the proxy's own machine.
+            port = start_sealing(proxy, broker, company, "PROXY")
+            proxy("TIMEOUT", "SET", "close_ok", "0.5")
+
+            async def enter(name):
+                header = b"PROXY TCP4 192.0.2.7 198.51.100.1 50000 5671\r\n"
+                return await connect(port, ssl=contexts[name], proxy_header=header)
+
+            async def check_refused(name, reason):
+                with pytest.raises(Closed, match=reason) as refused:
+                    await enter(name)
+                assert refused.value.reply == 403
+
+            def names():
+                return [session["certificateName"] for session in proxy.json("CONN")]
+
+            await check_refused("eve", "SEAL CLIENT")
+            for name in contexts:
+                proxy("SEAL", "CLIENT", "ADD", "/", name)
+            eve, shop = await enter("eve"), await enter("shop")
+
+            company.revoke("eve")
+            # A rule for another virtual host makes the worker look at the keys without delay.
+            proxy("SEAL", "CONSUME", "other", "orders", "orders", "shop")
+            await until_async(lambda: names() == ["shop"])
+            await check_refused("eve", "revoked")
+
+            # The session must end although its client, like a thief, doesn't answer the Close.
+            proxy("SEAL", "CLIENT", "DELETE", "/", "shop")
+            assert isinstance(await read_method(shop.reader), Connection.Close)
+            await check_refused("shop", "SEAL CLIENT")
+            await until_async(lambda: names() == [])
+            eve.drop()
+            shop.drop()
+
+
+@pytest.mark.extended
+async def test_a_new_crl_ends_the_open_sessions_of_the_revoked_certificate_only(company):
+    contexts = tls_contexts(company.deployment, "eve", "shop")
     async with Broker() as broker:
         with Proxy(workers=2) as proxy:
-            proxy("BACKEND", "ADD", "rabbit", "dc", "127.0.0.1", str(broker.port))
-            proxy("FARM", "ADD", "main", "round-robin", "rabbit")
-            proxy("MAP", "DEFAULT", "main")
-            proxy("TLS", "INGRESS", "CERT_CHAIN_FILE", str(deployment.server_dir / "server.crt"))
-            proxy("TLS", "INGRESS", "KEY_FILE", str(deployment.server_dir / "server.key"))
-            proxy("TLS", "INGRESS", "CA_CERT_FILE", str(deployment.ca_dir / "ca.crt"))
-            proxy("TLS", "INGRESS", "VERIFY_MODE", "PEER")
-            proxy("LISTEN", "START_SECURE", str(port := free_port()))
-            proxy("SEAL", "IDENTITY", str(deployment.identity("billing")), str(company.keys))
-            proxy("SEAL", "CONSUME", "/", "orders", "orders", "shop")
+            port = start_sealing(proxy, broker, company)
             clients = [
                 await connect(port, vhost, ssl=context)
                 for context in contexts.values()

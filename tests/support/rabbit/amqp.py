@@ -99,10 +99,20 @@ async def connect(
     response: str = "\0guest\0guest",
     ssl: Any = None,
     local: str | None = None,
+    proxy_header: bytes = b"",
 ) -> Client:
-    """Open a connection. Raises `Closed` if it is refused with a Close."""
+    """Open a connection. Raises `Closed` if it is refused with a Close.
+
+    `proxy_header` is sent first, before TLS, as a load balancer sends it.
+    """
     where: dict[str, Any] = {"local_addr": (local, 0)} if local is not None else {}
-    reader, writer = await asyncio.open_connection(host, port, ssl=ssl, **where)
+    reader, writer = await asyncio.open_connection(
+        host, port, ssl=None if proxy_header else ssl, **where
+    )
+    if proxy_header:
+        writer.write(proxy_header)
+        if ssl is not None:
+            await writer.start_tls(ssl, server_hostname=host)
     writer.write(HEADER)
     await read_method(reader)
     capabilities = {"authentication_failure_close": True, "connection.blocked": True}

@@ -24,9 +24,10 @@ class ClientRevocationCheck:
 
     def __init__(self, identity: Identity) -> None:
         self._identity = identity
-        self.crls_fetched = asyncio.Event()
+        self.fetch_attempted = asyncio.Event()
         """Set once the worker has looked for CRLs among the keys, with or without success."""
         self._warned: set[str] = set()
+        self._warned_of_unfetched: set[str] = set()
 
     def revocation(self, certificate: x509.Certificate) -> str | None:
         """Return a sentence that says which CRL revokes `certificate`, or None if none does.
@@ -50,4 +51,15 @@ class ClientRevocationCheck:
             "a client is admitted by its name alone: the proxy has no CRL of its certificate's CA",
             name=name,
             remedy="use a certificate of the identity's CA; SEAL CLIENT DELETE locks this one out",
+        )
+
+    def warn_of_unfetched_crls(self, name: str) -> None:
+        """Warn that a client is admitted although a newer CRL may exist, once for each `name`."""
+        if name in self._warned_of_unfetched:
+            return
+        self._warned_of_unfetched.add(name)
+        _log.warning(
+            "a client is admitted by the stored CRL alone: no CRL could be fetched from the keys",
+            name=name,
+            remedy="make the keys available; the sessions of revoked certificates then end",
         )

@@ -105,7 +105,7 @@ class SealingService:
         # A CRL that can't be stored raises an error, but its revocations count nevertheless.
         finally:
             if self.certificates is not None:
-                self.certificates.crls_fetched.set()
+                self.certificates.fetch_attempted.set()
                 on_crls()
         if self.directory is not None:
             await in_thread(self.directory.refresh_groups)
@@ -185,13 +185,18 @@ class SealingService:
             return  # without an identity, `check` admits nobody to a virtual host with rules
         if self.covers(vhost):
             # The identity's own CRL may be older than the CRL among the keys. A thief who keeps
-            # reconnecting must not get in between the proxy's start and its first look at the keys.
-            await certificates.crls_fetched.wait()
+            # reconnecting could get in right after the proxy's start, so wait for the first attempt
+            # to fetch that CRL. If the attempt fails, the identity's own CRL decides, so that an
+            # outage of the keys doesn't lock every client out. The first successful fetch then ends
+            # the sessions of revoked certificates.
+            await certificates.fetch_attempted.wait()
         if (refusal := self.refusal_of(vhost, certificate)) is not None:
             _log.warning("a certificate is refused", name=name, vhost=vhost, reason=str(refusal))
             raise refusal
         if name is not None and name in self.settings.clients.get(vhost, ()):
             certificates.warn_if_irrevocable(certificate, name)
+            if self.directory is not None and not self.directory.has_fetched_crls:
+                certificates.warn_of_unfetched_crls(name)
 
     def refusal_of(self, vhost: str, certificate: x509.Certificate) -> SessionRefused | None:
         """Return why a client's certificate may not be used in `vhost` now, or None if it may."""
