@@ -11,11 +11,14 @@ from __future__ import annotations
 import asyncio
 import random
 import sqlite3
+from collections import Counter
 from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, closing
 from dataclasses import dataclass, field, replace
 from typing import Final
 from unittest.mock import patch
+
+import msgspec
 
 import ciphermq
 from ciphermq._common.clock import now_ms
@@ -25,14 +28,17 @@ from ciphermq.client.outbox import key_usage, polling, row_states
 from ciphermq.client.outbox.base import store_of
 from ciphermq.client.sending.batching import DUE_GRAIN
 from ciphermq.crypto.pki import names
+from ciphermq.errors import SenderRevoked
 from ciphermq.protocol.cmq2.frames import Frame, PublishFrame
 from ciphermq.protocol.envelope import read_header
+from ciphermq.protocol.topology import DeadInfo
 from ciphermq.server.engine.embedded import EmbeddedEngine
 from ciphermq.server.server import Server
 from simulation.applications import Application
 from simulation.broker import TappedConnection
 from simulation.features import Feature
 from simulation.features._ca import CaOperator
+from simulation.features._queues import dead_letters
 from simulation.features._store_loss import lose_store
 from simulation.features.services import running
 from simulation.ledger import Ledger
@@ -73,11 +79,14 @@ class Parking:
     reminders: list[Reminder] = field(default_factory=list)
     longest_wait_ms: int = 0
     """How long before its due time a batch has reached the broker, at most."""
-    dead_letters: int = 0
+    dead_letters: Counter[str] = field(default_factory=Counter)
+    """The number of dead letters for each reason."""
     alerts: list[str] = field(default_factory=list)
     has_revoked: bool = False
     only_under_old_key: list[int] = field(default_factory=list)
-    """The reminders whose only copies at the broker had the old signature at its revocation."""
+    """The reminders that had only the old signature at its revocation, and that the Outbox was not
+    about to send again.
+    """
 
 
 class ParkedJobs(Feature):
@@ -174,7 +183,8 @@ class ParkedJobs(Feature):
         self.record.has_revoked = True
         for number, reminder in enumerate(self.record.reminders):
             is_waiting = reminder.due_ms > now_ms() and not reminder.is_cancelled
-            if is_waiting and self._signers_of(reminder) == {old}:
+            is_only_old = is_waiting and self._signers_of(reminder) == {old}
+            if is_only_old and not self._worker.will_send(reminder):
                 self.record.only_under_old_key.append(number)
 
     def _signers_of(self, reminder: Reminder) -> set[bytes]:
@@ -191,9 +201,11 @@ class ParkedJobs(Feature):
             state = service.state(reminder.message_id)
             reminder.outcome = state.code or state.status
             reminder.effects = len(self._worker.rows(f"effects WHERE number = {number}"))
-        assert self.world.broker.engine is not None
-        dead = self.world.broker.engine._broker.state.queues.get(f"dead.{NAME}")
-        record.dead_letters = dead.messages if dead else 0
+        async with Application(self.world, NAME).connected() as client:
+            for row in await dead_letters(client, f"dead.{NAME}"):
+                dead = msgspec.convert(row["dead"], DeadInfo)
+                parts = {index: part for part in dead.parts for index in part.messages}
+                record.dead_letters.update(parts.get(it, dead).reason for it in row["indexes"])
         record.alerts = [
             each.detail
             for each in entries
@@ -223,16 +235,18 @@ class Worker(Application):
             return db.execute(f"SELECT 1 FROM {source}").fetchall()
 
     def needs_none_of(self, serials: Iterable[int]) -> bool:
-        """Return whether `outbox status` names none of these certificates, and all is sent."""
+        """Return whether `outbox status` names none of these certificates."""
         if not any(each.message_id for each in self._reminders):
             return False
         with closing(sqlite3.connect(self.file)) as db:
-            outbox = ciphermq.Outbox(db)
-            needed = store_of(outbox).read(key_usage.read()).certificates
-            if outbox.status().waiting or needed.keys() & map(names.format_serial, serials):
-                return False
-        is_lost = f"again_ms = {row_states.LOST} AND sent_ms = 0"
-        return not self.rows(f"ciphermq_outbox_waiting WHERE {is_lost}")
+            needed = store_of(ciphermq.Outbox(db)).read(key_usage.read()).certificates
+        return not needed.keys() & map(names.format_serial, serials)
+
+    def will_send(self, reminder: Reminder) -> bool:
+        """Return whether the Outbox will send a reminder before its receipt is overdue."""
+        is_it = f"abs(due_ms - {reminder.due_ms}) <= {2 * DUE_GRAIN * 1000}"
+        unsent = self.rows(f"ciphermq_outbox_waiting WHERE {is_it} AND NOT {row_states.IS_SENT}")
+        return bool(unsent or self.rows(f"ciphermq_outbox_sealed WHERE {is_it}"))
 
     def unfinished(self) -> str | None:
         if any(each.cancel_at or not each.message_id for each in self._reminders):
@@ -295,11 +309,13 @@ def a_distant_job_needs_no_old_key(ledger: Ledger) -> Iterator[str]:
     record = ledger.record(Parking)
     if record.longest_wait_ms > _LEAD_MS:
         yield f"a reminder reached the broker {record.longest_wait_ms / DAY / 1000:.1f} days early"
-    if record.has_revoked:
-        return  # the revoked copies are dead letters, which keep their keys until they are dropped
-    if record.dead_letters:
-        yield f"the reminders have left {record.dead_letters} dead letters"
-    yield from record.alerts
+    # The revoked copies are dead letters, which keep their keys until they are dropped.
+    expected = {SenderRevoked.code} if record.has_revoked else set()
+    for reason in sorted(record.dead_letters.keys() - expected):
+        yield f"the reminders have left {record.dead_letters[reason]} dead letters as {reason}"
+    for alert in record.alerts:
+        if not (record.has_revoked and f"messages wait in 'dead.{NAME}'" in alert):
+            yield alert
 
 
 @with_an_honest_broker
@@ -316,6 +332,13 @@ def _not_sent_again(ledger: Ledger) -> None:
 @breach_of(a_parked_job_has_its_effect_once_and_not_early)
 def _never_left_the_outbox(ledger: Ledger) -> None:
     ledger.record(Parking).reminders.append(Reminder(30, outcome="sent"))
+
+
+@breach_of(a_distant_job_needs_no_old_key)
+def _unreadable_after_a_revocation(ledger: Ledger) -> None:
+    record = ledger.record(Parking)
+    record.has_revoked = True
+    record.dead_letters.update([SenderRevoked.code, "key-missing"])
 
 
 @breach_of(a_distant_job_needs_no_old_key)
