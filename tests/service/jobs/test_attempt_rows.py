@@ -137,6 +137,16 @@ def test_only_one_of_two_copies_in_a_group_is_the_first_attempt(rows):
     assert rows.get()[KEY] == (0, 1, 0, NEWER, NOW)
 
 
+@pytest.mark.parametrize("where", ["postgres"], indirect=True)
+def test_a_first_attempt_can_be_repeated_after_a_commit_whose_answer_was_lost(rows):
+    row = rows.history().first_row()
+    for _ in range(2):
+        assert rows.run(attempts.add_first([(KEY, row)])) == [True]
+    for of_another_call in (row._replace(copy=NEWER), row._replace(at_ms=NOW + 1)):
+        assert rows.run(attempts.add_first([(KEY, of_another_call)])) == [False]
+    assert rows.get() == {KEY: (0, 1, 0, COPY, NOW)}
+
+
 def test_the_end_of_a_call_reads_and_writes_the_released_rows(rows):
     for before, requested, is_late, settlement, after in [
         (RUNNING, nack(5), False, release(5), {KEY: (3, 0, 0, COPY, NOW + 5000)}),

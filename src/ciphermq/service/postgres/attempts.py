@@ -23,10 +23,17 @@ _ADD: Final = f"""
             unnest($5::int[]), unnest($6::text[]), unnest($7::bigint[])
     ) AS first (key, dead_letter, {COLUMNS})
     WHERE (SELECT 1 FROM {TABLE} WHERE message = dead_letter) IS NULL
-    ON CONFLICT DO NOTHING RETURNING message
+    ON CONFLICT (message) DO UPDATE SET at_ms = excluded.at_ms
+        WHERE ROW({TABLE}.*) = ROW(excluded.*)
+    RETURNING message
 """
 """Adds the rows of messages that have nothing on record. A dead letter's row can outlast its
 message's row, and counts as a record too, because it shows that the copy has been redriven.
+
+A row that is already stored with the very same values counts as added, because `GroupCommit`
+repeats this statement after a commit whose answer was lost. The values name the copy and the
+millisecond. If one copy reaches two workers within that millisecond, their calls share one count
+while they are unfinished. The Inbox or the claim still lets only one call have an effect.
 """
 
 
