@@ -32,7 +32,7 @@ EFFECTS = {
     "A filter on aiormq's loggers": (r"\.addFilter\(", {"aiormq_log"}),
     "Garbage collections": (
         r"gc\.(collect|freeze|set_threshold|callbacks\.append)\(",
-        {"call_locks", "finaliser"},
+        {"call_locks", "django_connections", "finaliser"},
     ),
     "`warnings._warn": (r"warnings\.(\w+ = |filterwarnings|simplefilter)", {"unawaited"}),
     "gevent, eventlet": (r"\.set(trace|profile)\(|addaudithook\(", {"greenlets"}),

@@ -8,15 +8,19 @@ imports Django before the application has done so.
 
 from __future__ import annotations
 
+import gc
 import sys
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager, suppress
 from importlib import import_module
-from typing import Any, TypeVar
+from typing import Any, Final, TypeVar
 
-from ciphermq._common.telemetry import get_logger
+from ciphermq._common.telemetry import get_logger, local_variables
+from ciphermq.errors import UsageError
 
 T = TypeVar("T")
+
+_REMEDY: Final = "don't `yield` inside `atomic`: put the block around the loop over the generator"
 
 _log = get_logger("client")
 
@@ -36,7 +40,22 @@ def as_in_request() -> Iterator[None]:
     try:
         yield
     finally:
-        _each_except(callers, _discard_or_close_if_old)
+        _end_open_blocks([each for each in inside_atomic() if each not in callers])
+        _each_except(callers, _close_if_old)
+
+
+def call_as_in_request(handler: Callable[[Any], T], argument: object) -> T:
+    """Call a handler in the scope of `as_in_request`."""
+    callers = inside_atomic()
+    with as_in_request():
+        try:
+            return handler(argument)
+        except BaseException as error:
+            # The traceback may keep a generator alive that is suspended inside `atomic`. We free
+            # the generator here, because the `with` statement's exit holds the traceback too.
+            if inside_atomic() != callers:
+                local_variables.remove_from(error)
+            raise
 
 
 async def as_in_async_request(
@@ -48,9 +67,13 @@ async def as_in_async_request(
     `on_rollback` is called.
     """
 
+    errors: list[BaseException] = []
+
     def clean_up() -> None:
-        for connection in inside_atomic():
-            discard(connection)
+        if connections := inside_atomic():
+            for error in errors:
+                local_variables.remove_from(error)
+            _end_open_blocks(connections)
             on_rollback()
         close_all()
 
@@ -58,11 +81,16 @@ async def as_in_async_request(
     async with asgiref.ThreadSensitiveContext() as context:
         try:
             return await call
+        except BaseException as error:  # noqa: BLE001 - raised below
+            # asgiref would hold the traceback of an error that is being handled during `clean_up`,
+            # and so keep the handler's generators alive.
+            errors.append(error)
         finally:
             # asgiref starts its thread only when the call first runs synchronous code, such as an
             # ORM query. If there is no such thread, there are no connections to close.
             if context in asgiref.SyncToAsync.context_to_thread_executor:
                 await asgiref.sync_to_async(clean_up)()
+        raise errors.pop()
 
 
 def close_all() -> None:
@@ -75,6 +103,14 @@ def inside_atomic() -> list[Any]:
     return [each for each in of_this_thread() if each.in_atomic_block]
 
 
+def open_block_error() -> UsageError:
+    """Return the error for code whose writes are rolled back because it has left `atomic` open."""
+    return UsageError(
+        "an `atomic` block was left open, as in a suspended generator, so its transaction is "
+        f"rolled back; {_REMEDY}"
+    )
+
+
 def discard(connection: Any) -> None:
     """Roll back and close a connection that a handler has left inside `atomic`, for example in a
     suspended generator. Django connects again at the next query.
@@ -82,7 +118,7 @@ def discard(connection: Any) -> None:
     _log.warning(
         "a handler has left an `atomic` block open, so its connection is rolled back and closed",
         database=connection.alias,
-        remedy="don't `yield` inside `atomic`: put the block around the loop over the generator",
+        remedy=_REMEDY,
     )
     # If a connection is closed inside `atomic`, Django refuses to reconnect until the block has
     # ended, which may never happen. So we first make Django forget the block.
@@ -106,10 +142,14 @@ def _has_transaction(connection: Any) -> bool:
     )
 
 
-def _discard_or_close_if_old(connection: Any) -> None:
-    if connection.in_atomic_block:
+def _end_open_blocks(connections: list[Any]) -> None:
+    # A generator that is suspended inside `atomic` may be garbage in a reference cycle. Its exit
+    # acts on the connection of whichever thread collects it, and would roll back the first half of
+    # a block that is open there. So the generator must end now, in its own thread.
+    if connections:
+        gc.collect()
+    for connection in connections:
         discard(connection)
-    _close_if_old(connection)
 
 
 def _close_if_old(connection: Any) -> None:

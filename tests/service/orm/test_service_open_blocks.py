@@ -1,13 +1,16 @@
 """A call never passes on a connection that is still inside a transaction block.
 
 Each handler here leaves a generator suspended inside such a block. The generator is referred to
-either by the traceback of the handler's error, or by a list that outlives the call.
+by the traceback of the handler's error, by a reference cycle, or by a list that outlives the call.
 """
 
 from __future__ import annotations
 
+import asyncio
+import gc
 import sqlite3
 from contextlib import closing, suppress
+from types import SimpleNamespace
 
 import psycopg
 import pytest
@@ -18,6 +21,8 @@ from sqlalchemy.orm import sessionmaker
 
 from ciphermq import Service
 from ciphermq._common import django_connections
+from ciphermq.service.orm import call_locks
+from support.garbage import collect_garbage
 from support.sql.databases import django_connection
 
 SQLITE = {"ENGINE": "django.db.backends.sqlite3", "OPTIONS": {}}
@@ -86,7 +91,7 @@ def bill_all(service, broker, run_sql):
     ],
 )
 def test_later_calls_work_and_no_write_is_lost_after_an_open_atomic_block(
-    kind, ending, where, run_sql, kept, broker
+    kind, ending, where, run_sql, kept, broker, caplog
 ):
     alias = django_alias_for(where, CONN_MAX_AGE=None)
     service = Service("billing", database=connections[alias], identity=broker.identity("billing"))
@@ -120,6 +125,8 @@ def test_later_calls_work_and_no_write_is_lost_after_an_open_atomic_block(
         bill_all(service, broker, run_sql)
     assert sorted(calls) == ["a", "b", "c", "first", "first"]
     assert sorted(hooks) == ["a", "b", "c", "first"]
+    if "return" in ending and (isinstance(where, str) or kind != "transaction"):
+        assert "an `atomic` block was left open" in caplog.text
 
 
 @pytest.mark.extended
@@ -163,3 +170,57 @@ def test_a_plain_receivers_call_leaves_no_connection_inside_atomic(name, tmp_pat
         with django_connections.as_in_request(), transaction.atomic(alias, durable=True):
             db.cursor().execute("INSERT INTO bills VALUES ('next')")
         assert db.cursor().execute("SELECT name FROM bills").fetchall() == [("next",)]
+
+
+@pytest.fixture
+def no_automatic_collection():
+    gc.disable()
+    yield
+    gc.enable()
+
+
+@pytest.mark.extended
+@pytest.mark.usefixtures("no_automatic_collection")
+@pytest.mark.parametrize("ending", ["cycle", "raise"])
+@pytest.mark.parametrize("is_async", [False, True])
+def test_a_handlers_generator_never_ends_inside_a_later_block(is_async, ending, tmp_path):
+    alias = django_alias_for(tmp_path / "billing.db")
+    errors = []
+
+    def handler(_message):
+        variables = [suspended_in(transaction.atomic(alias))]
+        if ending == "raise":
+            raise LookupError("no price yet")
+        variables.append(variables)
+
+    try:
+        if is_async:
+            asyncio.run(django_connections.as_in_async_request(sync_to_async(handler)(None)))
+        else:
+            django_connections.call_as_in_request(handler, None)
+    except LookupError as error:
+        errors.append(error)
+    assert len(errors) == (ending == "raise")
+    with closing(connections[alias]) as db:
+        db.cursor().execute("CREATE TABLE bills (name text)")
+        with transaction.atomic(alias):
+            db.cursor().execute("INSERT INTO bills VALUES ('first half')")
+            errors.clear()
+            collect_garbage()
+            db.cursor().execute("INSERT INTO bills VALUES ('second half')")
+        assert db.cursor().execute("SELECT count(*) FROM bills").fetchall() == [(2,)]
+
+
+def test_a_job_that_ends_during_a_long_stall_gets_collections_of_its_own(monkeypatch):
+    class EndedCall:
+        has_handler_ended = True
+
+    collections = []
+    monkeypatch.setattr(call_locks, "gc", SimpleNamespace(collect=lambda: collections.append(1)))
+    collector, waiting = call_locks.LeakCollector(), []
+    for _ in range(2):
+        waiting.append(EndedCall())
+        collections.clear()
+        for _ in range(10):
+            collector.check(waiting)
+        assert len(collections) == call_locks._COLLECTIONS

@@ -18,6 +18,7 @@ from functools import lru_cache
 from importlib import import_module
 from typing import Any, Final
 
+from ciphermq._common import django_connections
 from ciphermq.client.database import failures, guard_hooks
 from ciphermq.client.database.operations import (
     PARAMETER,
@@ -246,7 +247,9 @@ class _DjangoDriver(BlockingDriver):
     def intact(self) -> bool:
         # A suspended generator may have left a block open inside ours. The end of our block would
         # then only release a savepoint, and commit nothing.
-        if self._block not in self._connection.atomic_blocks[-1:]:
+        if self._block in self._connection.atomic_blocks[:-1]:
+            raise django_connections.open_block_error()
+        if self._block not in self._connection.atomic_blocks:
             return False
         failed = 3  # libpq's status of a failed transaction
         return not self._connection.needs_rollback and self.raw().info.transaction_status != failed

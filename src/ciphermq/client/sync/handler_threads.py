@@ -51,8 +51,7 @@ class HandlerThreads:
     def _call(self, argument: object) -> object:
         if not django_connections.is_used():
             return self._handler(argument)
-        with django_connections.as_in_request():
-            return self._handler(argument)
+        return django_connections.call_as_in_request(self._handler, argument)
 
     def work_in_threads(
         self, count: int, stop: Callable[[], None], is_over: Callable[[], bool]

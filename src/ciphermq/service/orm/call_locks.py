@@ -9,6 +9,7 @@ application's writes would fail, and so would the service's own record of the ca
 
 from __future__ import annotations
 
+import enum
 import gc
 import threading
 from collections.abc import Callable, Iterable
@@ -41,6 +42,13 @@ class Query(Protocol):
         """End the query in SQLite, and drop its remaining rows."""
 
 
+class LeftOpen(enum.Enum):
+    """The kind of transaction that a call has left open, and that we have rolled back."""
+
+    ATOMIC_BLOCK = enum.auto()
+    UNCOMMITTED_WRITE = enum.auto()
+
+
 class _CallLocks:
     """The objects by which one call may hold a lock."""
 
@@ -52,8 +60,7 @@ class _CallLocks:
         """The call's queries. Unlike a `WeakSet`, this can be listed while another thread adds."""
         self.writers: WeakSet[Any] = WeakSet()
         """The SQLAlchemy connections on which the call's own thread has uncommitted writes."""
-        self.has_rolled_back = False
-        """Whether we have rolled back a transaction that the call had left open."""
+        self.rolled_back: LeftOpen | None = None
 
     def release(self, error: BaseException | None) -> None:
         """Release the locks of a call that has raised `error`, or that has returned."""
@@ -82,7 +89,10 @@ class _CallLocks:
             # The application may still have the session. If it went on, it would commit only the
             # second half of its transaction. An invalidated connection raises an error instead.
             connection.invalidate()
-        self.has_rolled_back |= bool(inside_atomic or uncommitted)
+        if inside_atomic or uncommitted:
+            self.rolled_back = (
+                LeftOpen.ATOMIC_BLOCK if inside_atomic else LeftOpen.UNCOMMITTED_WRITE
+            )
         self._call.has_handler_ended = True
 
     def _end_queries(self, *, has_failed: bool) -> None:
@@ -109,11 +119,13 @@ class _CallLocks:
 _current: ContextVar[_CallLocks | None] = ContextVar("ciphermq_call_locks", default=None)
 
 
-def run(call: HandlerCall, work: Callable[[], object], is_locked: Callable[[], bool]) -> bool:
+def run(
+    call: HandlerCall, work: Callable[[], object], is_locked: Callable[[], bool]
+) -> LeftOpen | None:
     """Run `work`, which calls a handler. Then end the call's queries, and roll back the
     transactions that it has left open. An error of `work` is raised after that.
 
-    Return whether a transaction was rolled back although `work` has returned. The caller decides
+    Return what was rolled back although `work` has returned, if anything. The caller decides
     what that means for the message. `is_locked` is called after an error, and returns whether
     something still holds a lock on the service's SQLite file.
     """
@@ -131,7 +143,7 @@ def run(call: HandlerCall, work: Callable[[], object], is_locked: Callable[[], b
         locks.release(error)
         raise
     locks.release(None)
-    return locks.has_rolled_back
+    return locks.rolled_back
 
 
 class LeakCollector:
@@ -153,6 +165,10 @@ class LeakCollector:
         """
         unrecorded = {call for call in working_calls if call.has_handler_ended}
         is_stalled = bool(self._unrecorded) and self._unrecorded <= unrecorded
+        # A call that has ended since the previous check may have leaked a lock of its own, which
+        # the earlier collections could not free.
+        if unrecorded != self._unrecorded:
+            self._stalled_checks = 0
         self._unrecorded = unrecorded
         self._stalled_checks = self._stalled_checks + 1 if is_stalled else 0
         if 0 < self._stalled_checks <= _COLLECTIONS:
@@ -160,9 +176,9 @@ class LeakCollector:
 
 
 def note_rollback() -> None:
-    """Note that another thread has rolled back a transaction that the call had left open."""
+    """Note that another thread has rolled back an `atomic` block that the call had left open."""
     if (locks := _current.get()) is not None:
-        locks.has_rolled_back = True
+        locks.rolled_back = LeftOpen.ATOMIC_BLOCK
 
 
 def note_query(query: Query) -> None:
