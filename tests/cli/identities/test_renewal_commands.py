@@ -180,6 +180,27 @@ def test_superseding_a_replaced_key_revokes_all_its_certificates(
     assert sorted(each["serial"] for each in done["revoked"]) == sorted(old)
 
 
+def test_a_change_of_key_names_the_old_serial_and_warns_of_the_new_one(
+    tmp_path: Path, capsys: Capture
+) -> None:
+    made = make_deployment(tmp_path, ["alice"])
+
+    def said(*words: str) -> Any:
+        capsys.readouterr()
+        assert run([*words, "--home", str(made.home)]) == 0
+        return capsys.readouterr()
+
+    def serial() -> str:
+        return names.format_serial(files.read_certificate(made.identity("alice")).serial_number)
+
+    old = serial()
+    assert f"ca revoke {old} " in said("identity", "renew", "alice", "--new-key").out
+    assert "newest" not in said("ca", "revoke", old, "--reason", "superseded").err
+    assert "newest" in said("ca", "revoke", serial(), "--reason", "superseded").err
+    # After a revocation, as for a stolen key, no old key is left to retire.
+    assert "ca revoke" not in said("identity", "renew", "alice", "--new-key").out
+
+
 def test_identity_renew_takes_several_names_or_all_that_expire(
     tmp_path: Path, capsys: Capture, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -16,6 +16,7 @@ from pathlib import Path
 
 import pytest
 
+from ciphermq import Service
 from ciphermq.client.environment import load_identity
 from ciphermq.client.identity import variable, variable_directory, variable_value
 from ciphermq.errors import IdentityError, IdentityNotFound, UsageError
@@ -225,3 +226,17 @@ def test_a_zeromq_context_refuses_a_variable_at_once(platform: Platform, value: 
     platform.start(value)
     with pytest.raises(UsageError, match=variable.SECRET_VARIABLE):
         client_context(identity="shop")
+
+
+def test_a_truncated_value_fails_a_service_before_its_first_send(
+    platform: Platform, value: str, tmp_path: Path
+) -> None:
+    platform.start(value[:1000])
+    with pytest.raises(IdentityError, match="1000"):
+        Service("shop", database=tmp_path / "shop.db")
+
+
+def test_an_empty_value_is_named_as_the_cause(platform: Platform) -> None:
+    platform.start("")
+    with pytest.raises(IdentityNotFound, match=variable.SECRET_VARIABLE):
+        load_identity("shop", None)

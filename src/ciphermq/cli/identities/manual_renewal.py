@@ -25,6 +25,7 @@ from ciphermq.errors import CipherMQError, Unfinished, UsageError
 if TYPE_CHECKING:
     from ciphermq.client.identity.enrol import RenewedCertificates
     from ciphermq.crypto.pki.authority import Authority, CaDirectory
+    from ciphermq.crypto.pki.issued import Issued
     from ciphermq.deployment import Deployment
 
 
@@ -100,6 +101,7 @@ def renew(
     broker = (url, "") if url else deployment.broker() if any(targets.values()) else ("", "")
     done: list[dict[str, Any]] = []
     failed = []
+    replaced = deployment.authority().newest(names[0]) if new_key else None
     if targets:
         authority = open_authority(deployment, passphrase_file)
         with distributing_crl(deployment, authority):
@@ -127,6 +129,7 @@ def renew(
         print_json(done if many else done[0])
     else:
         _print_renewed(done, new_key=new_key)
+        _print_how_to_retire(replaced)
     if failed:
         raise Unfinished(f"not renewed: {', '.join(failed)}")
 
@@ -231,3 +234,17 @@ def _print_renewed(done: list[dict[str, Any]], *, new_key: bool) -> None:
                 "Its certificate key is new: clients that know the old one stop sending to it "
                 f"until they run\n  ciphermq keys trust {shell_words(name)}"
             )
+
+
+def _print_how_to_retire(replaced: Issued | None) -> None:
+    """Say how to revoke the key of the certificate `replaced`, if there is one."""
+    from ciphermq.crypto.pki import names
+
+    if replaced is None:
+        return
+    old_serial = replaced.certificate.serial_number
+    print(
+        "The old key still works. Restart every process that uses the identity, and wait until no "
+        "waiting message needs the old key: see docs/security/identities.md. Only then run\n"
+        f"  ciphermq ca revoke {names.format_serial(old_serial)} --reason superseded"
+    )

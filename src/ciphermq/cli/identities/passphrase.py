@@ -77,10 +77,15 @@ def of_identity(
         f"{files.WRAPPED} in each mount and each copy of this identity, such as a Kubernetes "
         f"Secret: replace it with {stored.path} when you update that copy's passphrase"
     )
+    exports = (
+        "your backups and exports of this identity. If a platform has the identity in "
+        "CIPHERMQ_IDENTITY_SECRET, export it again, and deploy the new value together with the "
+        "new passphrase"
+    )
     updates = (
         f"{_SOURCES}. A running program needs the new passphrase at its next start",
         copies,
-        "your backups and exports of this identity",
+        exports,
     )
     _change(stored, "identity", passphrase_file, new_passphrase_file)
     _report(stored, "identity", updates, as_json=as_json)

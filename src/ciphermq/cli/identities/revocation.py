@@ -105,6 +105,9 @@ def revoke(
     deployment = Deployment(home_directory(home))
     flag = revoking.reason_named(reason)
     targets = revoking.find(deployment.authority(), what, unknown=unknown)
+    if flag.value == "superseded":
+        # This comes before the prompt for the passphrase, so that a person can still press Ctrl-C.
+        _warn_unless_superseded(deployment.authority(), targets)
     authority = open_authority(deployment, passphrase_file)
     before = authority.revocation_list()
     targets = revoking.revoke(authority, targets, flag, now_ms())
@@ -240,6 +243,27 @@ def _warn_of_renewals(authority: CaDirectory, targets: list[RevocationTarget], a
             "those that the broker has",
             file=sys.stderr,
         )
+
+
+def _warn_unless_superseded(authority: CaDirectory, targets: list[RevocationTarget]) -> None:
+    """Warn of each target that is a client's newest certificate.
+
+    After a change of key, `identity show` has the new serial number. Revoking that one by mistake
+    would lose the client's waiting messages.
+    """
+    for target in targets:
+        if target.issued is None or not target.issued.is_client:
+            continue
+        name = target.issued.name
+        newest = authority.newest(name)
+        if newest is not None and newest.certificate.serial_number == target.serial:
+            print(
+                f"warning: this is the newest certificate of {name}, so nothing has superseded it. "
+                "Receivers refuse all that a revoked certificate has signed, including waiting "
+                "reminders. After a change of key, revoke the old serial number, which "
+                "`ciphermq ca list` shows",
+                file=sys.stderr,
+            )
 
 
 def _warn(deployment: Deployment, targets: list[RevocationTarget], at: str) -> None:
