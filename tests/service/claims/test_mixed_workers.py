@@ -40,6 +40,9 @@ def test_old_and_new_workers_run_each_job_once_despite_copies_and_cancellations(
     calls = tmp_path / "calls"
     calls.touch()
     service = Service("billing", database=database.url, identity=broker.identity("billing"))
+    # A slow machine may begin a job with a short delay before we cancel it, but not a distant job.
+    distant = set(range(11, 200, 20))
+    delays = dict.fromkeys(range(1, 200, 2), 1) | dict.fromkeys(distant, 3600)
     with ExitStack() as stack:
         for name, path in [("old", [str(release_2_0)]), ("new", [])]:
             (tmp_path / name).mkdir()
@@ -48,11 +51,12 @@ def test_old_and_new_workers_run_each_job_once_despite_copies_and_cancellations(
             program.wait_for("the service is ready")
         with database._connected() as db, db.transaction():
             sent = [
-                service.send(db, str(number), to="billing", delay=1 if number % 2 else None)
+                service.send(db, str(number), to="billing", delay=delays.get(number))
                 for number in range(200)
             ]
         with database._connected() as db, db.transaction():
-            cancelled = {number for number in range(1, 200, 20) if service.cancel(db, sent[number])}
+            cancelled = {number for number in range(1, 200, 10) if service.cancel(db, sent[number])}
+            assert cancelled >= distant
             until(lambda: len(calls.read_text().splitlines()) > 120)
         broker.drop_connections()
         until(lambda: not database.rows("SELECT 1 FROM ciphermq_outbox_waiting"))
