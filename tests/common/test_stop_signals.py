@@ -18,7 +18,7 @@ each_signal = pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
 def clock(monkeypatch):
     clock = SimpleNamespace(now=0.0, sleep=lambda _: None)
     clock.monotonic = lambda: clock.now
-    monkeypatch.setattr(signals, "time", clock)
+    monkeypatch.setattr(signals, "clock", SimpleNamespace(source=clock))
     return clock
 
 

@@ -7,10 +7,11 @@ import math
 import os
 import signal
 import threading
-import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from typing import Any, Final
+
+from ciphermq._common import clock
 
 SAME_REQUEST: Final = 0.1
 """Signals that arrive within this many seconds of each other count as one request to stop. The
@@ -46,13 +47,13 @@ class StopRequests:
     @property
     def age(self) -> float:
         """The seconds since the latest request, or infinity before the first."""
-        return time.monotonic() - self._latest
+        return clock.source.monotonic() - self._latest
 
     def add_signal(self) -> bool:
         """Note that a signal has arrived, and return whether that signal is a new request."""
         if self.age <= self._window:
             return False
-        self._latest = time.monotonic()
+        self._latest = clock.source.monotonic()
         self.count += 1
         return True
 
@@ -88,7 +89,7 @@ def stopping_on_signals(stop: Callable[[], object]) -> Iterator[None]:
         # would then kill the program during its own clean-up, so we wait a moment for the copy.
         # The whole window would delay every stop, and by now no job is left to protect.
         if requests.count == 1 and (rest := SAME_REQUEST - requests.age) > 0:
-            time.sleep(rest)
+            clock.source.sleep(rest)
 
 
 @contextmanager
