@@ -189,7 +189,8 @@ class Directory:
                 # installed.
                 self.generation += 1
                 raise
-        self.has_fetched_crls = True
+        # A folder that is not mounted yet is empty, so a fetch without any CRL doesn't count.
+        self.has_fetched_crls |= bool(found)
 
     def keys(self, names: Iterable[str]) -> list[ReceiverKey]:
         """Return the public keys of these receivers. Raises `KeyRecordError`, or the source's

@@ -174,9 +174,9 @@ def _outdated_certificate(identity: Identity, path: Path) -> IdentityError:
 def _outdated_sealing_key(identity: Identity, path: Path) -> IdentityError:
     return IdentityError(
         f"{path} is kept, because it has a sealing key that {identity.path} doesn't know, and "
-        "senders must not return to a replaced key. If that key is a former one, which was deleted "
-        f"before this identity was imported or mounted here, remove {path}, and export again. "
-        "Otherwise run `ciphermq keys export` on the machine where "
-        f"{identity.name!r} has that key. If that key is lost, run `ciphermq keys renew --new-key "
+        "senders must not return to a replaced key. Run `ciphermq keys export` on the machine "
+        f"where {identity.name!r} has that key. Only if no other copy has made a key since this "
+        "copy was imported or mounted, and that key was deleted before then, remove "
+        f"{path}, and export again. If that key is lost, run `ciphermq keys renew --new-key "
         f"--identity {shell_words(identity.path)}`, remove {path}, and export again"
     )

@@ -194,7 +194,10 @@ def test_a_change_of_key_names_the_old_serial_and_warns_of_the_new_one(
         return names.format_serial(files.read_certificate(made.identity("alice")).serial_number)
 
     old = serial()
-    assert f"ca revoke {old} " in said("identity", "renew", "alice", "--new-key").out
+    assert (
+        f"ca revoke {old} --reason superseded --home"
+        in said("identity", "renew", "alice", "--new-key").out
+    )
     assert "newest" not in said("ca", "revoke", old, "--reason", "superseded").err
     assert "newest" in said("ca", "revoke", serial(), "--reason", "superseded").err
     # After a revocation, as for a stolen key, no old key is left to retire.

@@ -13,6 +13,7 @@ from ciphermq.cli.common import passphrases, unused_options
 from ciphermq.cli.common.identities import (
     check_new,
     check_new_key_is_encrypted,
+    home_option,
     open_authority,
     write_new,
 )
@@ -129,7 +130,7 @@ def renew(
         print_json(done if many else done[0])
     else:
         _print_renewed(done, new_key=new_key)
-        _print_how_to_retire(replaced)
+        _print_how_to_retire(replaced, home)
     if failed:
         raise Unfinished(f"not renewed: {', '.join(failed)}")
 
@@ -236,7 +237,7 @@ def _print_renewed(done: list[dict[str, Any]], *, new_key: bool) -> None:
             )
 
 
-def _print_how_to_retire(replaced: Issued | None) -> None:
+def _print_how_to_retire(replaced: Issued | None, home: Path | None) -> None:
     """Say how to revoke the key of the certificate `replaced`, if there is one."""
     from ciphermq.crypto.pki import names
 
@@ -247,4 +248,5 @@ def _print_how_to_retire(replaced: Issued | None) -> None:
         "The old key still works. Restart every process that uses the identity, and wait until no "
         "waiting message needs the old key: see docs/security/identities.md. Only then run\n"
         f"  ciphermq ca revoke {names.format_serial(old_serial)} --reason superseded"
+        f"{home_option(home)}"
     )
