@@ -12,7 +12,7 @@ an event loop, call them with `asyncio.to_thread`.
 from __future__ import annotations
 
 from ciphermq._common.installed import needing
-from ciphermq._common.telemetry.local_variables import holds_secrets
+from ciphermq._common.local_variables import holds_secrets
 from ciphermq._common.telemetry.logger import get_logger
 from ciphermq.crypto.keystore.pkcs11.pin import VARIABLE, Pin, from_environment
 from ciphermq.errors import PinError, TokenKeyUnclear

@@ -15,7 +15,8 @@ from contextlib import contextmanager, suppress
 from importlib import import_module
 from typing import Any, Final, TypeVar
 
-from ciphermq._common.telemetry import get_logger, local_variables
+from ciphermq._common import local_variables
+from ciphermq._common.telemetry import get_logger
 from ciphermq.errors import UsageError
 
 T = TypeVar("T")

@@ -18,7 +18,7 @@ from contextlib import contextmanager, suppress
 from typing import Final
 
 from ciphermq._common import clock, limits, textfile
-from ciphermq._common.telemetry.local_variables import holds_secrets
+from ciphermq._common.local_variables import holds_secrets
 from ciphermq.errors import KeyServiceFailed
 
 KEY_SERVICE_TIMEOUT: Final = 30.0  # limit

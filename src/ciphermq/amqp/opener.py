@@ -17,9 +17,9 @@ from typing import Any, Final, NamedTuple
 
 from ciphermq._common import limits
 from ciphermq._common.clock import now_ms
+from ciphermq._common.local_variables import holds_secrets
 from ciphermq._common.quantities import Seconds, to_seconds
 from ciphermq._common.telemetry import get_logger
-from ciphermq._common.telemetry.local_variables import holds_secrets
 from ciphermq.amqp import format as amqp_format
 from ciphermq.amqp import property_list
 from ciphermq.amqp.directory import Directory, open_directory

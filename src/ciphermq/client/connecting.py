@@ -13,9 +13,9 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from ciphermq._common import arguments, limits
+from ciphermq._common.local_variables import holds_secrets
 from ciphermq._common.process.threads import in_thread
 from ciphermq._common.quantities import Seconds, to_seconds
-from ciphermq._common.telemetry.local_variables import holds_secrets
 from ciphermq.client.environment import URL_VARIABLE, load_identity
 from ciphermq.errors import UsageError
 from ciphermq.transport.options import LinkOptions

@@ -24,8 +24,8 @@ from cryptography.hazmat.primitives.serialization import Encoding
 
 from ciphermq._common import limits
 from ciphermq._common.clock import now_ms
+from ciphermq._common.local_variables import holds_secrets
 from ciphermq._common.telemetry import get_logger
-from ciphermq._common.telemetry.local_variables import holds_secrets
 from ciphermq.client.connection import broker_crls
 from ciphermq.client.connection.backoff import Backoff
 from ciphermq.client.connection.short_connection import ShortConnection, short_connection

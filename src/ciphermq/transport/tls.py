@@ -17,7 +17,7 @@ from weakref import WeakKeyDictionary
 
 from cryptography import x509
 
-from ciphermq._common.telemetry.local_variables import holds_secrets
+from ciphermq._common.local_variables import holds_secrets
 from ciphermq.crypto import fips
 from ciphermq.crypto.keystore import formats
 from ciphermq.crypto.pki import names, pem

@@ -30,8 +30,8 @@ from nacl.exceptions import CryptoError
 
 from ciphermq._common import disk, limits, textfile
 from ciphermq._common.hints import shell_words
+from ciphermq._common.local_variables import holds_secrets
 from ciphermq._common.telemetry import get_logger
-from ciphermq._common.telemetry.local_variables import holds_secrets
 from ciphermq.client.identity import files
 from ciphermq.crypto import fips
 from ciphermq.errors import IdentityError, KeyRecordMalformed, WrapRefused

@@ -14,8 +14,8 @@ from typing import TYPE_CHECKING, Final
 from cryptography import x509
 
 from ciphermq._common import clock
+from ciphermq._common.local_variables import holds_secrets
 from ciphermq._common.telemetry import get_logger
-from ciphermq._common.telemetry.local_variables import holds_secrets
 from ciphermq.client.identity import files
 from ciphermq.crypto.pki import dates, keyfile, names, pem
 from ciphermq.errors import PassphraseError, UsageError

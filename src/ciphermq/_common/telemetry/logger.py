@@ -21,8 +21,9 @@ from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
 from typing import Any, Final
 
+from ciphermq._common import local_variables
 from ciphermq._common.escaping import printable
-from ciphermq._common.telemetry import local_variables, sentry
+from ciphermq._common.telemetry import sentry
 from ciphermq._common.telemetry.record import RECORD_FIELDS
 
 ROOT: Final = "ciphermq"

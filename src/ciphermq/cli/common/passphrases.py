@@ -13,7 +13,7 @@ from typing import Annotated, Final, TypeVar
 import typer
 
 from ciphermq._common import key_service, textfile
-from ciphermq._common.telemetry.local_variables import holds_secrets
+from ciphermq._common.local_variables import holds_secrets
 from ciphermq._common.terminal import can_ask
 from ciphermq.cli.common import unused_options
 from ciphermq.cli.common.options import PASSPHRASE_VARIABLE

@@ -6,7 +6,7 @@ import sys
 from pathlib import Path
 
 from ciphermq._common.hints import shell_words
-from ciphermq._common.telemetry.local_variables import holds_secrets
+from ciphermq._common.local_variables import holds_secrets
 from ciphermq.cli.common import unused_options
 from ciphermq.cli.common.options import home_directory
 from ciphermq.cli.common.output import print_json

@@ -19,8 +19,8 @@ import asyncpg
 
 from ciphermq._common import key_service
 from ciphermq._common.asyncpg_home import skipping_closed_home
+from ciphermq._common.local_variables import holds_secrets
 from ciphermq._common.process import forking, threads
-from ciphermq._common.telemetry.local_variables import holds_secrets
 from ciphermq.client.database import engines, failures, settings
 from ciphermq.client.database.address import DatabaseAddress, host_text
 from ciphermq.client.database.operations import Operation, Rows, Sql, perform, perform_async

@@ -19,8 +19,8 @@ from cryptography.hazmat.primitives.serialization import Encoding
 
 from ciphermq._common import clock, limits
 from ciphermq._common.hints import shell_words
+from ciphermq._common.local_variables import holds_secrets
 from ciphermq._common.telemetry import get_logger
-from ciphermq._common.telemetry.local_variables import holds_secrets
 from ciphermq.client.identity import files, variable
 from ciphermq.client.identity.directory import IdentityDirectory, store_crl
 from ciphermq.client.identity.files import IdentitySettings

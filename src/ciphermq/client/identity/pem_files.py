@@ -18,7 +18,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding
 
 from ciphermq._common import disk, limits, volumes
-from ciphermq._common.telemetry.local_variables import holds_secrets
+from ciphermq._common.local_variables import holds_secrets
 from ciphermq.client.identity import enrol
 from ciphermq.client.identity import files as layout
 from ciphermq.client.identity.bundle import Bundle

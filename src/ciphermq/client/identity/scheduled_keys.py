@@ -17,8 +17,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from ciphermq._common import clock, disk, limits
+from ciphermq._common.local_variables import holds_secrets
 from ciphermq._common.telemetry import OutageLog, get_logger
-from ciphermq._common.telemetry.local_variables import holds_secrets
 from ciphermq.client.identity import files, sealing_keys
 from ciphermq.client.identity.directory import STATE_VARIABLE, IdentityDirectory
 from ciphermq.client.identity.files import RotationSettings

@@ -27,7 +27,7 @@ import msgspec
 
 from ciphermq._common import disk, limits
 from ciphermq._common.decoding import UNDECODABLE
-from ciphermq._common.telemetry.local_variables import holds_secrets
+from ciphermq._common.local_variables import holds_secrets
 from ciphermq.crypto import key_records
 from ciphermq.crypto.keystore import keys, passphrase
 from ciphermq.crypto.keystore.armour import armour, strip_armour

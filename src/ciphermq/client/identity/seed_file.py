@@ -15,7 +15,7 @@ import msgspec
 
 from ciphermq._common import disk, limits
 from ciphermq._common.decoding import UNDECODABLE
-from ciphermq._common.telemetry.local_variables import holds_secrets
+from ciphermq._common.local_variables import holds_secrets
 from ciphermq.client.identity.sealing_keys import SEEDS
 from ciphermq.crypto.keystore import passphrase
 from ciphermq.crypto.keystore.seeds import KeySeed

@@ -17,7 +17,7 @@ from typing import Final
 import msgspec
 
 from ciphermq._common import clock, disk
-from ciphermq._common.telemetry.local_variables import holds_secrets
+from ciphermq._common.local_variables import holds_secrets
 from ciphermq.client.identity import enrol, variable_value
 from ciphermq.client.identity.bundle import Bundle
 from ciphermq.client.identity.variable import DIRECTORY_PREFIX, SECRET_VARIABLE

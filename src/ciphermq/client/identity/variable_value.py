@@ -22,7 +22,7 @@ import msgspec
 
 from ciphermq._common.decoding import UNDECODABLE
 from ciphermq._common.hints import shell_words
-from ciphermq._common.telemetry.local_variables import holds_secrets
+from ciphermq._common.local_variables import holds_secrets
 from ciphermq.client.identity import bundle, files, sealing_keys
 from ciphermq.client.identity.bundle import Bundle
 from ciphermq.client.identity.directory import IdentityDirectory

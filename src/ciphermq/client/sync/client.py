@@ -8,8 +8,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Self
 
 from ciphermq._common import arguments, limits
+from ciphermq._common.local_variables import holds_secrets
 from ciphermq._common.quantities import Seconds
-from ciphermq._common.telemetry.local_variables import holds_secrets
 from ciphermq.client import client as connection
 from ciphermq.client import connecting
 from ciphermq.client.identity.identity import Identity

@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Final
 
 from ciphermq._common import disk, limits
-from ciphermq._common.telemetry.local_variables import holds_secrets
+from ciphermq._common.local_variables import holds_secrets
 from ciphermq.crypto.keystore import keys, passphrase
 from ciphermq.crypto.keystore.armour import armour, label_of, strip_armour
 from ciphermq.errors import IdentityError, PassphraseError

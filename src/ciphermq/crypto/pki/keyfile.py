@@ -20,7 +20,7 @@ from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
 from ciphermq._common import disk, limits
-from ciphermq._common.telemetry.local_variables import holds_secrets
+from ciphermq._common.local_variables import holds_secrets
 from ciphermq.crypto.keystore import formats, passphrase, signatures
 from ciphermq.crypto.keystore.armour import armour, strip_armour
 from ciphermq.errors import IdentityError, PassphraseError, SecretDamaged

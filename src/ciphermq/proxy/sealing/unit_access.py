@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from ciphermq._common import key_service
-from ciphermq._common.telemetry.local_variables import holds_secrets
+from ciphermq._common.local_variables import holds_secrets
 from ciphermq.cli.systemd import key_search, units
 from ciphermq.client.identity import files
 from ciphermq.client.identity.directory import STATE_VARIABLE, IdentityDirectory

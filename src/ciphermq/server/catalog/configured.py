@@ -6,7 +6,7 @@ import secrets
 from collections.abc import Callable
 from pathlib import Path
 
-from ciphermq._common.telemetry.local_variables import holds_secrets
+from ciphermq._common.local_variables import holds_secrets
 from ciphermq.errors import ConfigError
 from ciphermq.server.catalog.at_rest import AtRestKey, Unwrap
 from ciphermq.server.catalog.interface import Catalog

@@ -22,8 +22,8 @@ from weakref import WeakSet
 import asyncpg
 
 from ciphermq._common.asyncpg_home import skipping_closed_home
+from ciphermq._common.local_variables import holds_secrets
 from ciphermq._common.telemetry import OutageLog, get_logger
-from ciphermq._common.telemetry.local_variables import holds_secrets
 from ciphermq.crypto.keystore import formats
 from ciphermq.crypto.pki.tls import client_context
 from ciphermq.errors import CatalogError, KeyServiceFailed

@@ -12,7 +12,7 @@ from cryptography.hazmat.primitives.serialization import Encoding
 
 from ciphermq._common import clock, limits
 from ciphermq._common.hints import shell_words
-from ciphermq._common.telemetry.local_variables import holds_secrets
+from ciphermq._common.local_variables import holds_secrets
 from ciphermq.crypto.pki import authority, certificate_file, dates, names, pem
 from ciphermq.crypto.pki.crl import TIMER_STOPPED, RevocationList
 from ciphermq.crypto.pki.names import UNREADABLE

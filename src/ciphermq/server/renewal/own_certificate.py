@@ -16,9 +16,9 @@ from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
 
 from ciphermq._common import disk
+from ciphermq._common.local_variables import holds_secrets
 from ciphermq._common.process.threads import in_thread
 from ciphermq._common.telemetry import get_logger
-from ciphermq._common.telemetry.local_variables import holds_secrets
 from ciphermq.crypto.keystore.signatures import FileSigner
 from ciphermq.crypto.pki import certificate_file, dates, keyfile, renewal_request
 from ciphermq.errors import CipherMQError

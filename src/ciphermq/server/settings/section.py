@@ -8,7 +8,7 @@ from typing import Final
 from pydantic import BaseModel, ConfigDict, SecretStr, field_validator
 
 from ciphermq._common import key_service, textfile
-from ciphermq._common.telemetry.local_variables import holds_secrets
+from ciphermq._common.local_variables import holds_secrets
 from ciphermq.errors import ConfigError
 
 

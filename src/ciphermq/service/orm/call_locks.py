@@ -18,8 +18,8 @@ from contextvars import ContextVar
 from typing import Any, Final, Protocol
 from weakref import WeakKeyDictionary, WeakSet
 
-from ciphermq._common import clock, django_connections
-from ciphermq._common.telemetry import get_logger, local_variables
+from ciphermq._common import clock, django_connections, local_variables
+from ciphermq._common.telemetry import get_logger
 from ciphermq.client.receiving.calls.call import HandlerCall
 
 _POLL_INTERVAL: Final = 0.01

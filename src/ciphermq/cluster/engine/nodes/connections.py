@@ -17,7 +17,7 @@ from aiormq import AMQPError, Channel, ChannelInvalidStateError
 from pamqp.exceptions import PAMQPException
 
 from ciphermq._common.hints import shell_words
-from ciphermq._common.telemetry.local_variables import holds_secrets
+from ciphermq._common.local_variables import holds_secrets
 from ciphermq.cluster.engine.nodes.node_connection import HEARTBEAT, READ_TIMEOUT, NodeConnection
 from ciphermq.errors import ClusterError, Unavailable
 from ciphermq.transport.address import HostPort, format_address

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Final
 
 from ciphermq._common import disk, limits, textfile
-from ciphermq._common.telemetry.local_variables import holds_secrets
+from ciphermq._common.local_variables import holds_secrets
 from ciphermq.errors import ConfigError, PinError, UsageError
 
 MAX_PIN: Final = 64

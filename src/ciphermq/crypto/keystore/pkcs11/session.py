@@ -23,8 +23,8 @@ import pkcs11
 from pkcs11 import Attribute, KeyType, Mechanism, ObjectClass, TokenFlag
 from pkcs11.exceptions import PKCS11Error
 
+from ciphermq._common.local_variables import holds_secrets
 from ciphermq._common.process.process_mark import ProcessMark, this_process
-from ciphermq._common.telemetry.local_variables import holds_secrets
 from ciphermq.crypto.keystore.guarded import Guarded
 from ciphermq.crypto.keystore.pkcs11 import library, objects
 from ciphermq.crypto.keystore.pkcs11.address import TokenAddress

@@ -19,7 +19,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext
 from typing import Final, TypeVar
 
-from ciphermq._common.telemetry.local_variables import holds_secrets
+from ciphermq._common.local_variables import holds_secrets
 from ciphermq.crypto.keystore.guarded import Guarded
 from ciphermq.crypto.keystore.pkcs11 import library, lookup
 from ciphermq.crypto.keystore.pkcs11.address import TokenAddress

@@ -39,7 +39,7 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 from ciphermq._common import disk, limits
 from ciphermq._common.decoding import UNDECODABLE
-from ciphermq._common.telemetry.local_variables import holds_secrets
+from ciphermq._common.local_variables import holds_secrets
 from ciphermq.crypto.keystore import keys
 from ciphermq.crypto.keystore.armour import armour, strip_armour
 from ciphermq.crypto.keystore.files import HSM_WRAPPED
