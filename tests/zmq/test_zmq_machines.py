@@ -259,7 +259,7 @@ def test_a_failed_session_is_not_replaced_before_its_error_is_raised(
 ) -> None:
     net = Network(certificates)
     other_ca = Certificates(tmp_path_factory.mktemp("other_ca"))
-    net.dealer._context = other_ca.client("mallory", protocols=(ALPN,))
+    net.dealer.renew(other_ca.client("mallory", protocols=(ALPN,)))
     net.dealer.open()
     net.settle()
     for _ in range(5):
