@@ -64,3 +64,30 @@ def test_a_closed_working_directory_hides_no_identity_elsewhere(
         found = [lookup.find_for_client(each, None) for each in (str(own), "clinic", None)]
         assert "The identities here are clinic" in error_for("lab")
     assert found == [own] * 3
+
+
+def test_a_closed_home_directory_hides_no_identity_elsewhere(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A process that has dropped root's privileges often still has root's HOME."""
+    (closed := tmp_path / "root").mkdir()
+    monkeypatch.setenv("HOME", str(closed))
+    monkeypatch.delenv("XDG_CONFIG_HOME", raising=False)
+    monkeypatch.delenv("CIPHERMQ_IDENTITY", raising=False)
+    monkeypatch.chdir(tmp_path)
+    (own := Path("ciphermq/identities/clinic")).mkdir(parents=True)
+    (own / lookup.SETTINGS).touch()
+    stat = os.stat
+
+    def refuse_inside_home(path, **options):
+        if str(path).startswith(f"{closed}/"):
+            raise PermissionError(errno.EACCES, os.strerror(errno.EACCES), path)
+        return stat(path, **options)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "stat", refuse_inside_home)
+        assert [lookup.find_for_client(each, None) for each in ("clinic", None)] == [own] * 2
+        assert "The identities here are clinic" in (error := error_for("lab"))
+        assert f"may not enter {closed}" in error
+        with pytest.raises(PermissionError):
+            lookup.find_for_client(str(closed / "clinic"), None)
