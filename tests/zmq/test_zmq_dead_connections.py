@@ -16,6 +16,7 @@ from ciphermq.zmq import Timeouts, TlsDealer, TlsReq, TlsRouter
 from ciphermq.zmq import asyncio as looped
 from support.machine.names import Name
 from support.machine.silence import Nat, silent
+from support.waiting import until
 
 pytestmark = pytest.mark.extended
 
@@ -101,8 +102,11 @@ def test_a_client_passes_the_silent_first_address_of_a_name(
         ask_until_answered(alice, SOON)
 
 
-def test_a_client_with_a_routing_id_reconnects_after_a_nats_restart(nat: Nat, dealer) -> None:
-    alice = dealer("", kind=TlsReq, times=QUICK)
+@pytest.mark.parametrize("kind", [TlsReq, TlsDealer])
+def test_a_client_with_a_routing_id_reconnects_after_a_nats_restart(
+    nat: Nat, dealer, kind: type[TlsDealer]
+) -> None:
+    alice = dealer("", kind=kind, times=QUICK)
     alice.socket.routing_id = b"alice"
     alice.connect(f"tcp://127.0.0.1:{nat.port}")
     for _ in range(2):
@@ -110,3 +114,27 @@ def test_a_client_with_a_routing_id_reconnects_after_a_nats_restart(nat: Nat, de
         nat.restart()
     ask_until_answered(alice, 0.8)
     assert alice.socket.routing_id == b"alice"
+
+
+@pytest.mark.parametrize("kind", [TlsReq, TlsDealer])
+def test_a_client_keeps_its_routing_id_if_the_server_returns_during_a_probe(
+    echo, dealer, certificates, kind: type[TlsDealer]
+) -> None:
+    """The server's application may know its clients by their envelopes."""
+    address = f"tcp://127.0.0.1:{free_port()}"
+    alice = dealer("", kind=kind, times=Timeouts(handshake=0.7))
+    alice.socket.routing_id = b"alice"
+    alice.connect(address)
+    tls = server(certificates)
+
+    def is_probing() -> bool:
+        if kind is TlsReq:  # a REQ begins a handshake only for a request
+            with suppress(WaitTimeout):
+                alice.send(b"?")
+                alice.recv(timeout=0.05)
+        return alice._end._servers.is_probing
+
+    until(is_probing)
+    end: Echo = echo(tls, at=address)
+    ask_until_answered(alice, SOON)
+    assert {peer.envelope[0] for peer, _ in end.heard} == {b"alice"}

@@ -371,6 +371,20 @@ class DealerMachine:
 
     # --- for the socket -----------------------------------------------------------------------
 
+    @property
+    def has_answer(self) -> bool:
+        """Whether a message has arrived since the latest handshake began."""
+        return self._unanswered_since is None
+
+    def restart_handshake(self) -> None:
+        """Drop a session that has sent only its first message, so that `outgoing` begins another.
+
+        The server has not authenticated that session, so no message is lost.
+        """
+        if self._current is not None:
+            self._forget(self._current)
+        self._attempts, self._attempts_since = 0, None
+
     def unanswered_for(self, now: float) -> float:
         """Return the seconds for which handshakes have been sent and nothing has come back."""
         return 0.0 if self._unanswered_since is None else now - self._unanswered_since

@@ -37,6 +37,9 @@ class ServerAddresses:
         """The endpoint that the socket is connected to. It belongs to the first of `_servers`."""
         self._dead_connections = 0
         """How many connections have been left as dead since a server last answered."""
+        self.is_probing = False
+        """Whether the connection has another routing id only to learn if the server is up."""
+        self._has_answered_probe = False
 
     def __len__(self) -> int:
         """Return the number of endpoints to try. It is at least 1, even for a socket that was only
@@ -69,7 +72,7 @@ class ServerAddresses:
 
     def answered(self) -> None:
         """Note that the current server has answered, so that no other address is wanted."""
-        self._dead_connections = 0
+        self._dead_connections, self._has_answered_probe = 0, False
         for server in self._servers:
             server.forget()
 
@@ -89,6 +92,7 @@ class ServerAddresses:
             self._servers.rotate(-1)
             endpoint = self._servers[0].address
         self._dead_connections += is_dead
+        self.is_probing = False
         if is_dead and self._dead_connections % 2 == 0:
             self._connect_with_another_id(endpoint)
         else:
@@ -96,19 +100,30 @@ class ServerAddresses:
         self._connected = endpoint
         return True
 
+    def end_probe(self) -> None:
+        """The server has answered a probe, so reconnect to it with the application's routing id."""
+        self.is_probing = False
+        if self._disconnect(is_dead=True):
+            self._connect(self._connected)
+        self._dead_connections, self._has_answered_probe = 1, True
+
     def _connect_with_another_id(self, endpoint: str) -> None:
         """Connect with a random suffix on the routing id, if the application has set an id.
 
         A ROUTER that still holds the dead connection ignores any new connection with the same id.
         ZeroMQ's remedy, ROUTER_HANDOVER, would let an unauthenticated peer displace a client. So
-        every second attempt has another id. The attempts between them have the application's own
-        id, in case a device depends on it.
+        every second attempt has another id.
+
+        The server's application or a device may depend on the id, and the server may only have been
+        down. So such an attempt is at first a probe. The suffix stays only if the server answers
+        the probe, and then ignores the application's own id once more.
         """
         sock = self._sock
         own = sock.routing_id
         if not isinstance(own, bytes) or not own:
             self._connect(endpoint)
             return
+        self.is_probing, self._has_answered_probe = not self._has_answered_probe, False
         suffix = b"-" + secrets.token_hex(8).encode()
         sock.routing_id = own[: _MAX_ROUTING_ID - len(suffix)] + suffix
         try:

@@ -431,6 +431,8 @@ class DealerIO(_SocketIO):
 
     def _push_more(self) -> None:
         stuck, machine = self._stuck, self.machine
+        if self._servers.is_probing:
+            self._check_probe()
         for frames in machine.outgoing(time.monotonic()):
             if machine.moves != self._moves:
                 # The last session has failed, so fail over or reconnect.
@@ -442,8 +444,17 @@ class DealerIO(_SocketIO):
                 if len(stuck) > zmq_limits.ZMQ_TAKE:
                     return
 
+    def _check_probe(self) -> None:
+        """End a probe at its first answer, before the server has authenticated the client."""
+        if self.machine.has_answer:
+            self.machine.restart_handshake()
+            self._stuck.clear()
+            self._servers.end_probe()
+
     def tick(self) -> None:
         look_if_due(self.machine.context)
+        if self._servers.is_probing:
+            self._check_probe()
         now = time.monotonic()
         for frames in self.machine.tick(now):
             # If earlier messages are waiting for room in ZeroMQ's queue, this one must not overtake
