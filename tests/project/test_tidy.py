@@ -207,3 +207,9 @@ def test_spelling_is_british() -> None:
             if prose_in_code and " " in node.value and re.search(american, node.value):
                 found.append(f"{place(path, node.lineno)}: {node.value.strip()[:80]}")
     assert found == []
+
+
+def test_blake2_is_marked_as_no_security_function() -> None:
+    """Some Pythons refuse an unmarked BLAKE2 in FIPS 140 mode. The format of 1.x needs BLAKE2."""
+    ours = [path for path in modules() if path != PACKAGE / "v1" / "keys.py"]
+    assert lines_with(r"blake2[bs]\((?!.*usedforsecurity=False)", ours) == []

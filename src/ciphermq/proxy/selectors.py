@@ -171,7 +171,8 @@ class ClientHash:
 
         def weight(backend: Backend) -> bytes:
             name = backend.name.encode(errors="surrogateescape")
-            return hashlib.blake2b(client, key=hashlib.blake2b(name).digest()).digest()
+            key = hashlib.blake2b(name, usedforsecurity=False).digest()
+            return hashlib.blake2b(client, key=key, usedforsecurity=False).digest()
 
         return sorted(backends, key=weight, reverse=True)
 

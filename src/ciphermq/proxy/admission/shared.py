@@ -79,7 +79,7 @@ class SharedTable:
 
     def put(self, name: bytes, value: bytes) -> None:
         """Publish a backend's entry to the other workers."""
-        key = blake2b(name, digest_size=_KEY).digest()
+        key = blake2b(name, digest_size=_KEY, usedforsecurity=False).digest()
         try:
             self._own.put(key, value)
         except TableFull:

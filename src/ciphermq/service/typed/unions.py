@@ -134,7 +134,7 @@ class UnionMembers:
         if len(members) == 1:
             return members[0], UNREAD
         choices.count(data)
-        key, value = (self, hashlib.blake2b(data).digest()), UNREAD
+        key, value = (self, hashlib.sha256(data).digest()), UNREAD
         # Cache only the chosen member, not the decoded value. Otherwise equal pieces of JSON would
         # share one object, which a hook such as `__post_init__` may change.
         if key not in choices.made:
