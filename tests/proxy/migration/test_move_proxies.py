@@ -261,7 +261,6 @@ async def test_one_proxy_behind_nat_with_two_workers_and_short_connections_moves
     assert site.green.counts()["orders"] >= confirmed
 
 
-@pytest.mark.soak
 async def test_a_connection_that_has_ended_at_the_proxy_is_warned_of_and_closed(
     site: Site, second: SecondProxy, monkeypatch: pytest.MonkeyPatch
 ) -> None:
