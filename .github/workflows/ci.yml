@@ -50,3 +50,5 @@ jobs:
           micromamba create --yes --quiet --prefix /opt/python --channel conda-forge python=3.14
           ln --symbolic /opt/python/bin/python3.14 /usr/local/bin/
       - run: .ci/run ${{ matrix.stage }}
+        env:
+          TOOLS_REQUIRED: "1" # a failed installation of Vault, Helm or Compose must not skip their tests
