@@ -4,7 +4,7 @@
     python tests/versions.py pythons WORDS…     pytest with these words, on every other Python
     python tests/versions.py lowest WORDS…      … with the lowest versions pyproject.toml allows
     python tests/versions.py postgres WORDS…    … on the oldest and the newest PostgreSQL
-    python tests/versions.py newest WORDS…      the soak, on the newest Python and PostgreSQL
+    python tests/versions.py newest WORDS…      the soak, and a selection, on the newest versions
     python tests/versions.py oldest WORDS…      the suite, with the oldest versions of everything
     python tests/versions.py between WORDS…     the everyday tests, on the Pythons between those two
     python tests/versions.py requirements LOCK  what requirements/LOCK.txt is locked from
@@ -94,13 +94,23 @@ class ReleaseRun(NamedTuple):
     postgres: int | None = None
     """PostgreSQL's version, or None for the installed one."""
     soak: bool = False
+    newest_packages: bool = False
+    """Whether Typer and `cryptography` have the versions that a new installation gets."""
     words: tuple[str, ...] = ()
 
 
 # A release must not pass because a missing program or a shallow clone has skipped its tests.
 NO_SKIPS = {"CI": "true", "TOOLS_REQUIRED": "1"}
 RELEASE_RUNS = {
-    "newest": [ReleaseRun(f"3.{NEWEST}", postgres=POSTGRES[-1], soak=True)],
+    "newest": [
+        ReleaseRun(f"3.{NEWEST}", postgres=POSTGRES[-1], soak=True),
+        # The soak also runs earlier releases, which refuse the newest Typer.
+        ReleaseRun(
+            f"3.{NEWEST}",
+            newest_packages=True,
+            words=("-o", "testpaths=tests/cli tests/crypto"),
+        ),
+    ],
     "oldest": [ReleaseRun(f"3.{OLDEST}", lowest=True, postgres=POSTGRES[0])],
     "between": [
         ReleaseRun(f"3.{minor}", words=("-m", "not extended"))
@@ -270,7 +280,8 @@ def run_for_release(runs: list[ReleaseRun], *words: str) -> int:
     """Carry out `runs`, also after one of them has failed, and return the worst status."""
     status = 0
     for each in runs:
-        print(f"--- Python {each.python}{', lowest versions' if each.lowest else ''}", flush=True)
+        versions = "lowest" if each.lowest else "newest" if each.newest_packages else "locked"
+        print(f"--- Python {each.python}, {versions} versions", flush=True)
         interpreter = required_interpreter(each.python)
         timeout = ("--timeout", "580") if each.soak else ()  # as in `make soak`
         with installed_postgres(each.postgres) if each.postgres else nullcontext({}) as variables:
@@ -278,7 +289,7 @@ def run_for_release(runs: list[ReleaseRun], *words: str) -> int:
                 "lowest" if each.lowest else each.python,
                 interpreter,
                 [*PARALLEL, *timeout, *each.words, *words],
-                more_locks=("site",) if each.soak else (),
+                more_locks=("site",) * each.soak + ("newest",) * each.newest_packages,
                 variables=variables | NO_SKIPS | {"LONG_TESTS": "1" if each.soak else ""},
             )
         status = max(status, ended)

@@ -39,7 +39,7 @@ def test_a_lock_has_what_pyproject_asks_for(lock: str) -> None:
 
 
 @pytest.mark.extended
-# The lock `newest` only replaces one package of the others, so it is not complete.
+# The lock `newest` only replaces two packages of the others, so it is not complete.
 @pytest.mark.parametrize(
     "lock", sorted({path.stem for path in versions.LOCKS.glob("*.txt")} - {"newest"})
 )
@@ -91,7 +91,7 @@ def test_the_manual_names_the_tested_versions_of_postgresql() -> None:
 def test_a_release_tests_every_python_and_both_ends_of_the_other_versions() -> None:
     runs = [each for group in versions.RELEASE_RUNS.values() for each in group]
     supported = re.findall(r"Python :: (3\.\d+)", SETTINGS)
-    assert sorted(each.python for each in runs) == supported
+    assert sorted({each.python for each in runs}) == supported
     assert {each.postgres for each in runs} >= set(versions.POSTGRES)
     assert [each.python for each in runs if each.lowest] == supported[:1]
     assert [each.python for each in runs if each.soak] == supported[-1:]
