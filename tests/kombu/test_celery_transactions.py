@@ -143,8 +143,6 @@ def leaves_a_block_open(number):
 def leaves_a_block_open_elsewhere(number, is_ignored):
     generators.append(suspended_in_atomic("other"))
     next(generators[-1])
-    transaction.get_connection("other").cursor().execute("CREATE TABLE notes (number integer)")
-    transaction.get_connection("other").cursor().execute("INSERT INTO notes VALUES (1)")
     bill(number)
     if is_ignored:
         raise Ignore

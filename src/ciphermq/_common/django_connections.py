@@ -60,10 +60,9 @@ def call_ending_blocks(
 ) -> T:
     """Call `work`, and roll back the `atomic` blocks that it leaves open.
 
-    If `work` has returned, it would count as done although its writes are lost. So the rollback of
-    a block that `has_work` then raises `UsageError`, unless the caller deals with that rollback in
-    `on_rollback`. An exception in `successes` would count as done too, so it is replaced with that
-    `UsageError`.
+    If `work` has returned, it would count as done although its writes are lost. So a rollback then
+    raises `UsageError`, unless the caller deals with the rollback itself in `on_rollback`. An
+    exception in `successes` would count as done too, so it is replaced with that `UsageError`.
     """
     # This is not a context manager, because `__exit__` gets the traceback as an argument, and so
     # would keep a generator alive that is suspended inside `atomic`.
@@ -72,16 +71,13 @@ def call_ending_blocks(
         result = work()
     except BaseException as error:
         if connections := _inside_atomic_except(callers):
-            loses_work = any(map(has_work, connections))
             local_variables.remove_from(error)
             _end_open_blocks(connections)
-            if loses_work and isinstance(error, successes):
+            if isinstance(error, successes):
                 raise open_block_error() from error
         raise
-    connections = _inside_atomic_except(callers)
-    loses_work = any(map(has_work, connections))
-    _end_open_blocks(connections)
-    if loses_work:
+    if connections := _inside_atomic_except(callers):
+        _end_open_blocks(connections)
         if on_rollback is None:
             raise open_block_error()
         on_rollback()
@@ -93,24 +89,21 @@ async def as_in_async_request(
 ) -> T:
     """Await `call`, with a separate thread for its ORM queries, as Django's ASGI handler does.
 
-    If `call` leaves an `atomic` block open in that thread, the block is rolled back. If the block
-    `has_work`, `on_rollback` is then called. Without `on_rollback`, a `call` that has returned
-    fails with `UsageError` instead.
+    If `call` leaves an `atomic` block open in that thread, the block is rolled back. `on_rollback`
+    is then called if it is given. Otherwise a `call` that has returned fails with `UsageError`.
     """
 
     errors: list[BaseException] = []
 
     def clean_up() -> None:
-        connections = inside_atomic()
-        loses_work = any(map(has_work, connections))
-        if connections:
+        if connections := inside_atomic():
             for error in errors:
                 local_variables.remove_from(error)
             _end_open_blocks(connections)
         close_all()
-        if loses_work and on_rollback is not None:
+        if connections and on_rollback is not None:
             on_rollback()
-        elif loses_work and not errors:
+        elif connections and not errors:
             raise open_block_error()
 
     asgiref = import_module("asgiref.sync")
@@ -130,13 +123,13 @@ async def as_in_async_request(
 
 
 async def refuse_open_blocks() -> None:
-    """Raise `UsageError` if an `atomic` block that `has_work` is open in the thread of the
-    enclosing `as_in_async_request`. That function rolls the block back when it ends.
+    """Raise `UsageError` if an `atomic` block is open in the thread of the enclosing
+    `as_in_async_request`. That function rolls the block back when it ends.
     """
     asgiref = import_module("asgiref.sync")
     context = asgiref.SyncToAsync.thread_sensitive_context.get(None)
     has_thread = context in asgiref.SyncToAsync.context_to_thread_executor
-    if has_thread and await asgiref.sync_to_async(lambda: any(map(has_work, inside_atomic())))():
+    if has_thread and await asgiref.sync_to_async(inside_atomic)():
         raise open_block_error()
 
 
@@ -148,24 +141,6 @@ def close_all() -> None:
 def inside_atomic() -> list[Any]:
     """Return this thread's connections that are inside an `atomic` block."""
     return [each for each in of_this_thread() if each.in_atomic_block]
-
-
-def has_work(connection: Any) -> bool:
-    """Return whether the connection's open block may have writes or commit hooks.
-
-    A generator that reads through a server-side cursor needs `atomic`, and its rollback loses
-    nothing. In doubt, the answer is True.
-    """
-    if connection.run_on_commit:
-        return True
-    with suppress(Exception):  # the transaction may have failed, or the connection may be broken
-        if connection.vendor == "postgresql":
-            with connection.cursor() as cursor:
-                cursor.execute("SELECT txid_current_if_assigned() IS NOT NULL")
-                return bool(cursor.fetchone()[0])
-        if connection.vendor == "sqlite":  # this count includes the connection's earlier commits
-            return bool(connection.connection.total_changes)
-    return True
 
 
 def open_block_error() -> UsageError:

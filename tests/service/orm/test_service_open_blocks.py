@@ -9,13 +9,13 @@ from __future__ import annotations
 import asyncio
 import gc
 import sqlite3
-from contextlib import closing, nullcontext, suppress
+from contextlib import closing, suppress
 from types import SimpleNamespace
 
 import psycopg
 import pytest
 from asgiref.sync import sync_to_async
-from django.db import DatabaseError, connections, transaction
+from django.db import connections, transaction
 from sqlalchemy import create_engine, text
 from sqlalchemy.orm import sessionmaker
 
@@ -128,67 +128,6 @@ def test_later_calls_work_and_no_write_is_lost_after_an_open_atomic_block(
     assert sorted(hooks) == ["a", "b", "c", "first"]
     if "return" in ending and (isinstance(where, str) or kind != "transaction"):
         assert "an `atomic` block was left open" in caplog.text
-
-
-@pytest.mark.parametrize("is_async", [False, True])
-@pytest.mark.parametrize("work", ["read", "write", "hook", "failed write"])
-def test_an_open_block_fails_its_call_unless_it_has_only_read(
-    work, is_async, where, run_sql, kept, caplog
-):
-    alias = django_alias_for(where)
-
-    def handler(_message):
-        kept.append(suspended_in(transaction.atomic(alias)))
-        cursor = connections[alias].cursor()
-        cursor.execute("SELECT * FROM bills")
-        if work == "hook":
-            transaction.on_commit(kept.clear, alias)
-        if "write" in work:
-            cursor.execute("INSERT INTO bills VALUES ('undone')")
-        if work == "failed write":
-            with pytest.raises(DatabaseError):
-                cursor.execute("INSERT INTO missing VALUES (1)")
-
-    with nullcontext() if work == "read" else pytest.raises(UsageError):
-        if is_async:
-            asyncio.run(django_connections.as_in_async_request(sync_to_async(handler)(None)))
-        else:
-            django_connections.call_as_in_request(handler, None)
-    assert "a handler has left an `atomic` block open" in caplog.text
-    assert run_sql("SELECT name FROM bills") == []
-
-
-@pytest.mark.extended
-@pytest.mark.parametrize("is_async", [False, True])
-@pytest.mark.parametrize("has_transaction", [False, True])
-def test_a_services_call_succeeds_if_its_open_block_has_only_read(
-    has_transaction, is_async, database, tmp_path, kept, broker
-):
-    alias = django_alias_for(tmp_path / "other.db")
-    service = Service("billing", database="unused.db")
-
-    def job(name: str):
-        kept.append(suspended_in(transaction.atomic(alias)))
-        connections[alias].cursor().execute("SELECT %s", [name])
-
-    async def async_job(name: str):
-        await sync_to_async(job)(name)
-
-    def in_transaction(name: str, db):
-        job(name)
-
-    async def in_async_transaction(name: str, db):
-        await async_job(name)
-
-    functions = (in_transaction, in_async_transaction) if has_transaction else (job, async_job)
-    register = service.handler(senders="billing", concurrency=1, transaction=has_transaction)
-    register(functions[is_async])
-    broker.run(service, database=database.url)
-    with database._connected() as db, db.transaction():
-        for name in "abc":
-            service.send(db, name, to="billing")
-    broker.wait_until_idle(timeout=60)
-    assert len(kept) == 3
 
 
 @pytest.mark.extended
@@ -311,7 +250,6 @@ def test_a_handlers_generator_never_ends_inside_a_later_block(is_async, ending, 
 
     def handler(_message):
         variables = [suspended_in(transaction.atomic(alias))]
-        transaction.on_commit(errors.clear, alias)
         if ending == "raise":
             raise LookupError("no price yet")
         variables.append(variables)

@@ -66,7 +66,6 @@ class _CallLocks:
         """Release the locks of a call that has raised `error`, or that has returned."""
         self._end_queries(has_failed=error is not None)
         inside_atomic = django_connections.inside_atomic()
-        loses_work = any(map(django_connections.has_work, inside_atomic))
         if has_writers := self._has_write_lock():
             _log.warning(
                 "a handler has left a transaction open, which holds SQLite's write lock: it is "
@@ -90,8 +89,10 @@ class _CallLocks:
             # The application may still have the session. If it went on, it would commit only the
             # second half of its transaction. An invalidated connection raises an error instead.
             connection.invalidate()
-        if loses_work or uncommitted:
-            self.rolled_back = LeftOpen.ATOMIC_BLOCK if loses_work else LeftOpen.UNCOMMITTED_WRITE
+        if inside_atomic or uncommitted:
+            self.rolled_back = (
+                LeftOpen.ATOMIC_BLOCK if inside_atomic else LeftOpen.UNCOMMITTED_WRITE
+            )
         self._call.has_handler_ended = True
 
     def _end_queries(self, *, has_failed: bool) -> None:
@@ -124,7 +125,7 @@ def run(
     """Run `work`, which calls a handler. Then end the call's queries, and roll back the
     transactions that it has left open. An error of `work` is raised after that.
 
-    Return which work was rolled back although `work` has returned, if anything. The caller decides
+    Return what was rolled back although `work` has returned, if anything. The caller decides
     what that means for the message. `is_locked` is called after an error, and returns whether
     something still holds a lock on the service's SQLite file.
     """
