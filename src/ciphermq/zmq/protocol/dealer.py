@@ -379,11 +379,12 @@ class DealerMachine:
     def restart_handshake(self) -> None:
         """Drop a session that has sent only its first message, so that `outgoing` begins another.
 
-        The server has not authenticated that session, so no message is lost.
+        The server has not authenticated that session, so no message is lost. The server has
+        answered, so the back-off begins anew.
         """
         if self._current is not None:
             self._forget(self._current)
-        self._attempts, self._attempts_since = 0, None
+        self._attempts, self._attempts_since, self._delay = 0, None, 0.0
 
     def unanswered_for(self, now: float) -> float:
         """Return the seconds for which handshakes have been sent and nothing has come back."""

@@ -40,6 +40,9 @@ class ServerAddresses:
         self.is_probing = False
         """Whether the connection has another routing id only to learn if the server is up."""
         self._has_answered_probe = False
+        """Whether the current server has answered a probe. The socket then stays with that server
+        until it has tried both routing ids there.
+        """
 
     def __len__(self) -> int:
         """Return the number of endpoints to try. It is at least 1, even for a socket that was only
@@ -87,7 +90,7 @@ class ServerAddresses:
             return False
         if not self._disconnect(is_dead):
             return False
-        endpoint = self._servers[0].next_endpoint()
+        endpoint = self._connected if self._has_answered_probe else self._servers[0].next_endpoint()
         if endpoint is None:
             self._servers.rotate(-1)
             endpoint = self._servers[0].address
@@ -101,7 +104,7 @@ class ServerAddresses:
         return True
 
     def end_probe(self) -> None:
-        """The server has answered a probe, so reconnect to it with the application's routing id."""
+        """Reconnect with the application's routing id, after the server has answered a probe."""
         self.is_probing = False
         if self._disconnect(is_dead=True):
             self._connect(self._connected)
