@@ -67,7 +67,7 @@ def test_a_closed_working_directory_hides_no_identity_elsewhere(
 
 
 def test_a_closed_home_directory_hides_no_identity_elsewhere(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     """A process that has dropped root's privileges often still has root's HOME."""
     (closed := tmp_path / "root").mkdir()
@@ -87,6 +87,7 @@ def test_a_closed_home_directory_hides_no_identity_elsewhere(
     with monkeypatch.context() as patch:
         patch.setattr(os, "stat", refuse_inside_home)
         assert [lookup.find_for_client(each, None) for each in ("clinic", None)] == [own] * 2
+        assert str(lookup.user_directory()) in caplog.text
         assert "The identities here are clinic" in (error := error_for("lab"))
         assert f"may not enter {closed}" in error
         with pytest.raises(PermissionError):
