@@ -104,7 +104,7 @@ NO_SKIPS = {"CI": "true", "TOOLS_REQUIRED": "1"}
 RELEASE_RUNS = {
     "newest": [
         ReleaseRun(f"3.{NEWEST}", postgres=POSTGRES[-1], soak=True),
-        # The soak also runs earlier releases, which refuse the newest Typer.
+        # The soak also runs earlier releases, which require an older Typer.
         ReleaseRun(
             f"3.{NEWEST}",
             newest_packages=True,

@@ -38,6 +38,8 @@ def dead_ids(broker: Broker, monkeypatch: pytest.MonkeyPatch) -> list[str]:
         # Only a delivery rejoins the dead letters of a batch.
         with bob.receiver("dead.bob", limit=len(ids)) as messages:
             assert next(iter(messages)).id == ids[0]
+    # A command's parser is built once, and would keep the lowered limit for all later tests.
+    assert run(["dead", "--help"]) == 0
     monkeypatch.setattr(limits, "MAX_PEEK", 3)
     return ids
 
