@@ -102,14 +102,22 @@ def test_a_client_passes_the_silent_first_address_of_a_name(
         ask_until_answered(alice, SOON)
 
 
-@pytest.mark.parametrize(("kind", "stopped_servers"), [(TlsReq, 0), (TlsDealer, 0), (TlsDealer, 1)])
+@pytest.mark.parametrize(
+    ("kind", "servers"),
+    [
+        (TlsReq, "running"),
+        (TlsDealer, "running"),
+        (TlsDealer, "running,stopped"),
+        (TlsDealer, "stopped,running"),
+    ],
+)
 def test_a_client_with_a_routing_id_reconnects_after_a_nats_restart(
-    nat: Nat, dealer, kind: type[TlsDealer], stopped_servers: int
+    nat: Nat, dealer, kind: type[TlsDealer], servers: str
 ) -> None:
     alice = dealer("", kind=kind, times=QUICK)
     alice.socket.routing_id = b"alice"
-    for port in [nat.port, *(free_port() for _ in range(stopped_servers))]:
-        alice.connect(f"tcp://127.0.0.1:{port}")
+    for state in servers.split(","):
+        alice.connect(f"tcp://127.0.0.1:{nat.port if state == 'running' else free_port()}")
     for _ in range(2):
         ask_until_answered(alice, 0.8)
         nat.restart()

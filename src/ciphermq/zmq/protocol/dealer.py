@@ -131,6 +131,8 @@ class DealerMachine:
         """The number of failovers: sessions that began because the previous session had failed."""
         self.left_dead_connection = False
         """Whether the latest of the `moves` needs a new connection, even to the same server."""
+        self.left_answered_session = False
+        """Whether the server had answered the session that failed before the latest move."""
         self._failed = False
         self._unanswered_since: float | None = None
         """When the first handshake since the last received message began, or None if none has."""
@@ -526,6 +528,7 @@ class DealerMachine:
 
     def _begin(self, now: float) -> TlsEndpoint:
         if self._failed:
+            self.left_answered_session = self.has_answer
             self.left_dead_connection = self.has_dead_connection(now)
             if self.left_dead_connection:
                 self._unanswered_since = None

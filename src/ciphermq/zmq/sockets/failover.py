@@ -7,7 +7,7 @@ import secrets
 import socket
 from collections import deque
 from collections.abc import Callable
-from typing import Final
+from typing import Final, cast
 
 import zmq
 from ciphermq._common.process import threads
@@ -35,8 +35,12 @@ class ServerAddresses:
         self._servers: deque[_Server] = deque()
         self._connected = ""
         """The endpoint that the socket is connected to. It belongs to the first of `_servers`."""
-        self._dead_connections = 0
-        """How many connections have been left as dead since a server last answered."""
+        self._has_left_dead_connection = False
+        """Whether a connection has been left as dead since a session was last established."""
+        self._due_for_probe: set[str] = set()
+        """The endpoints whose latest attempt since then had the application's routing id. Each
+        endpoint alternates by itself, because a shared count could give one server every probe.
+        """
         self.is_probing = False
         """Whether the connection has another routing id only to learn if the server is up."""
         self._has_answered_probe = False
@@ -75,17 +79,22 @@ class ServerAddresses:
 
     def answered(self) -> None:
         """Note that the current server has answered, so that no other address is wanted."""
-        self._dead_connections, self._has_answered_probe = 0, False
+        self._has_left_dead_connection = self._has_answered_probe = False
+        self._due_for_probe.clear()
         for server in self._servers:
             server.forget()
 
-    def rotate(self, *, afresh: bool, is_dead: bool = False) -> bool:
+    def rotate(self, *, afresh: bool, is_dead: bool, was_answered: bool) -> bool:
         """Switch to the next address, and return whether the connection has changed.
 
         If there is only one address, the socket reconnects to it in two cases. With `afresh`, no
         message of the old connection may arrive any more. With `is_dead`, the old connection has
         been silent for too long. Otherwise nothing happens.
+
+        `was_answered` says that the server has answered the session that failed.
         """
+        if was_answered:  # the routing id was not the cause, so another server deserves a try
+            self._has_answered_probe = False
         if not self._servers or not (afresh or is_dead or len(self) > 1):
             return False
         if not self._disconnect(is_dead):
@@ -94,12 +103,7 @@ class ServerAddresses:
         if endpoint is None:
             self._servers.rotate(-1)
             endpoint = self._servers[0].address
-        self._dead_connections += is_dead
-        self.is_probing = False
-        if is_dead and self._dead_connections % 2 == 0:
-            self._connect_with_another_id(endpoint)
-        else:
-            self._connect(endpoint)
+        self._reconnect(endpoint, is_dead)
         self._connected = endpoint
         return True
 
@@ -108,25 +112,37 @@ class ServerAddresses:
         self.is_probing = False
         if self._disconnect(is_dead=True):
             self._connect(self._connected)
-        self._dead_connections, self._has_answered_probe = 1, True
+        self._has_answered_probe = True
 
-    def _connect_with_another_id(self, endpoint: str) -> None:
-        """Connect with a random suffix on the routing id, if the application has set an id.
+    def _reconnect(self, endpoint: str, is_dead: bool) -> None:
+        """Connect to `endpoint`, with another routing id if the application's id may be the fault.
 
         A ROUTER that still holds the dead connection ignores any new connection with the same id.
         ZeroMQ's remedy, ROUTER_HANDOVER, would let an unauthenticated peer displace a client. So
-        every second attempt has another id.
+        after a dead connection, every second attempt at an endpoint has another id.
 
         The server's application or a device may depend on the id, and the server may only have been
-        down. So such an attempt is at first a probe. The suffix stays only if the server answers
-        the probe, and then ignores the application's own id once more.
+        down. So such an attempt is at first a probe. The other id stays only if the server answers
+        the probe, and then ignores the application's own id for a whole handshake timeout.
         """
-        sock = self._sock
-        own = sock.routing_id
-        if not isinstance(own, bytes) or not own:
+        self._has_left_dead_connection |= is_dead
+        self.is_probing = False
+        if self._has_answered_probe and is_dead:
+            self._has_answered_probe = False
+            self._connect_with_suffix(endpoint)
+        elif endpoint in self._due_for_probe and not self._has_answered_probe:
+            self._due_for_probe.remove(endpoint)
+            self.is_probing = True
+            self._connect_with_suffix(endpoint)
+        else:
+            if self._has_left_dead_connection and self._sock.routing_id:
+                self._due_for_probe.add(endpoint)
             self._connect(endpoint)
-            return
-        self.is_probing, self._has_answered_probe = not self._has_answered_probe, False
+
+    def _connect_with_suffix(self, endpoint: str) -> None:
+        """Connect with a random suffix on the application's routing id."""
+        sock = self._sock
+        own = cast("bytes", sock.routing_id)
         suffix = b"-" + secrets.token_hex(8).encode()
         sock.routing_id = own[: _MAX_ROUTING_ID - len(suffix)] + suffix
         try:

@@ -437,7 +437,11 @@ class DealerIO(_SocketIO):
             if machine.moves != self._moves:
                 # The last session has failed, so fail over or reconnect.
                 self._moves = machine.moves
-                if self._servers.rotate(afresh=machine.bare, is_dead=machine.left_dead_connection):
+                if self._servers.rotate(
+                    afresh=machine.bare,
+                    is_dead=machine.left_dead_connection,
+                    was_answered=machine.left_answered_session,
+                ):
                     stuck.clear()
             if stuck or not self._sent(frames):
                 stuck.append(frames)
