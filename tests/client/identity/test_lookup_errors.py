@@ -5,9 +5,12 @@ from __future__ import annotations
 import errno
 import os
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
+from ciphermq.cli.common.options import complete_identities
+from ciphermq.cli.identities.groups import complete_groups
 from ciphermq.cli.main import run
 from ciphermq.client.environment import load_identity
 from ciphermq.client.identity import lookup
@@ -92,3 +95,9 @@ def test_a_closed_home_directory_hides_no_identity_elsewhere(
         assert f"may not enter {closed}" in error
         with pytest.raises(PermissionError):
             lookup.find_for_client(str(closed / "clinic"), None)
+
+        # A warning during shell completion would land in the prompt.
+        caplog.clear()
+        typed = SimpleNamespace(params={})
+        assert (complete_identities(typed, "cl"), complete_groups(typed, "")) == (["clinic"], [])
+        assert not caplog.records

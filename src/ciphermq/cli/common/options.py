@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import logging
 import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Annotated, Any, Final
 
@@ -14,6 +17,18 @@ from ciphermq._common.presence import is_dir
 from ciphermq.errors import UsageError
 
 
+@contextmanager
+def without_log() -> Iterator[None]:
+    """Drop all log lines. During shell completion, they would land in the user's prompt."""
+    before = logging.root.manager.disable
+    logging.disable()
+    try:
+        yield
+    finally:
+        logging.disable(before)
+
+
+@without_log()
 def complete_identities(ctx: typer.Context, incomplete: str) -> list[str]:
     """Return the names of local identities that begin with `incomplete`, for shell completion.
 

@@ -12,7 +12,7 @@ from ciphermq._common import limits
 from ciphermq.cli.common.connecting import connected, load_identity
 from ciphermq.cli.common.connection_options import ConnectionOptions, with_access
 from ciphermq.cli.common.loop import run
-from ciphermq.cli.common.options import DefaultsToList, JsonOption, YesOption
+from ciphermq.cli.common.options import DefaultsToList, JsonOption, YesOption, without_log
 from ciphermq.cli.common.output import moment, print_fields, print_json, print_table, report
 from ciphermq.cli.common.values import DurationParser
 
@@ -24,6 +24,7 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 
+@without_log()
 def complete_groups(ctx: typer.Context, incomplete: str) -> list[str]:
     """Return the identity's own groups that begin with `incomplete`, for shell completion.
 
