@@ -33,8 +33,9 @@ class Client:
         return self.connections[-1]
 
     def have_probe_answered(self) -> str:
-        while not self.servers.is_probing:
+        for _ in range(len(self.endpoints) + 1):
             self.fail(is_dead=True)
+        assert self.servers.is_probing
         self.servers.end_probe()
         return self.connections[-1][0]
 
@@ -57,6 +58,14 @@ def test_every_server_is_tried_with_both_ids(sock, servers: int, attempts_until_
     assert set(alice.connections) == {
         (endpoint, is_own) for endpoint in alice.endpoints for is_own in (True, False)
     }
+
+
+def test_a_client_without_a_routing_id_never_probes(sock) -> None:
+    servers = ServerAddresses(sock, sock.connect)
+    servers.add("inproc://absent")
+    for _ in range(4):
+        assert servers.rotate(afresh=False, is_dead=True, was_answered=False)
+        assert not servers.is_probing
 
 
 def test_the_suffix_stays_only_after_the_probed_server_has_ignored_the_own_id(sock) -> None:

@@ -908,3 +908,46 @@ def test_a_req_that_does_not_wait_for_its_answer_is_ended(
     assert not peer.alive
     assert "REQ" in str(net.ends[-1][1])
     assert len(net.received()) <= 1
+
+
+def test_a_restarted_handshake_keeps_the_timeout_that_a_slow_server_needs(certificates) -> None:
+    """With the first, short timeout, a slow server could answer every probe and nothing else."""
+    network = Network(certificates)
+    dealer = network.dealer
+    dealer.servers = 2
+    dealer.greet()
+    while dealer.sessions < 7:  # nothing answers, so the timeout grows
+        network.now += 0.5
+        list(dealer.tick(network.now))
+        list(dealer.outgoing(network.now))
+    dealer.restart_handshake()
+    list(dealer.outgoing(network.now))
+    sessions = dealer.sessions
+    for _ in range(8):
+        network.now += 0.5
+        list(dealer.tick(network.now))
+        list(dealer.outgoing(network.now))
+    assert dealer.sessions == sessions
+
+
+def test_a_move_tells_a_silent_server_from_one_that_fails_the_handshake(
+    certificates: Certificates, authority: Certificates
+) -> None:
+    network = Network(certificates)
+    network.router = Network(authority).router  # its certificate is from another CA
+    dealer = network.dealer
+    dealer.send([b"?"])
+    network.collect()
+    network.to_router.clear()
+    network.now += 60
+    list(dealer.tick(network.now))
+    network.now += 60
+    network.collect()
+    assert (dealer.moves, dealer.left_answered_session) == (1, False)
+
+    network.settle()
+    with pytest.raises(TlsFailed):
+        dealer.raise_error()
+    network.now += 60
+    network.collect()
+    assert (dealer.moves, dealer.left_answered_session) == (2, True)

@@ -132,7 +132,7 @@ class DealerMachine:
         self.left_dead_connection = False
         """Whether the latest of the `moves` needs a new connection, even to the same server."""
         self.left_answered_session = False
-        """Whether the server had answered the session that failed before the latest move."""
+        """Whether any message had arrived from the server that the latest move has left."""
         self._failed = False
         self._unanswered_since: float | None = None
         """When the first handshake since the last received message began, or None if none has."""
@@ -382,11 +382,12 @@ class DealerMachine:
         """Drop a session that has sent only its first message, so that `outgoing` begins another.
 
         The server has not authenticated that session, so no message is lost. The server has
-        answered, so the back-off begins anew.
+        answered, so the next handshake needn't wait. It keeps the timeout that the failures have
+        lengthened, because the server may be slow.
         """
         if self._current is not None:
             self._forget(self._current)
-        self._attempts, self._attempts_since, self._delay = 0, None, 0.0
+        self._attempts_since, self._delay = None, 0.0
 
     def unanswered_for(self, now: float) -> float:
         """Return the seconds for which handshakes have been sent and nothing has come back."""

@@ -38,14 +38,14 @@ class ServerAddresses:
         self._has_left_dead_connection = False
         """Whether a connection has been left as dead since a session was last established."""
         self._due_for_probe: set[str] = set()
-        """The endpoints whose latest attempt since then had the application's routing id. Each
-        endpoint alternates by itself, because a shared count could give one server every probe.
+        """The endpoints whose next attempt is a probe. Each endpoint alternates between the two
+        routing ids by itself, because a shared count could give one server every probe.
         """
         self.is_probing = False
         """Whether the connection has another routing id only to learn if the server is up."""
         self._has_answered_probe = False
         """Whether the current server has answered a probe. The socket then stays with that server
-        until it has tried both routing ids there.
+        until it has tried both routing ids there, or the server answers the application's id.
         """
 
     def __len__(self) -> int:
@@ -77,8 +77,8 @@ class ServerAddresses:
         if self._servers:
             self._servers[0].look_up(with_ipv6=bool(self._sock.get(zmq.IPV6)))
 
-    def answered(self) -> None:
-        """Note that the current server has answered, so that no other address is wanted."""
+    def established(self) -> None:
+        """Note that the current server has a session, so that no other address is wanted."""
         self._has_left_dead_connection = self._has_answered_probe = False
         self._due_for_probe.clear()
         for server in self._servers:
@@ -91,7 +91,7 @@ class ServerAddresses:
         message of the old connection may arrive any more. With `is_dead`, the old connection has
         been silent for too long. Otherwise nothing happens.
 
-        `was_answered` says that the server has answered the session that failed.
+        `was_answered` says that a message has arrived from the server, although the session failed.
         """
         if was_answered:  # the routing id was not the cause, so another server deserves a try
             self._has_answered_probe = False

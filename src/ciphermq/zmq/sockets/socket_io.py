@@ -471,7 +471,7 @@ class DealerIO(_SocketIO):
         """Prepare the failover from a server that doesn't answer."""
         machine = self.machine
         if machine.established:
-            self._servers.answered()
+            self._servers.established()
         elif machine.unanswered_for(now) >= NEXT_ADDRESS_DELAY:
             self._servers.look_up()
         machine.servers = len(self._servers)
