@@ -47,6 +47,9 @@ class _FrameParser(Protocol):
     def buffer_updated(self, nbytes: int) -> None:
         """Process the `nbytes` bytes that were written into the buffer."""
 
+    def release(self) -> None:
+        """Free all buffers, because the stream has ended."""
+
 
 class MessageConnection(ABC):
     """The base class for a protocol's connection, which is the handler of a `TlsConnection`.
@@ -64,6 +67,7 @@ class MessageConnection(ABC):
         self._tls = tls
         self.get_buffer = machine.get_buffer
         self.buffer_updated = machine.buffer_updated
+        self._release_machine = machine.release
         self._on_lost: OnLost = ignore
         self._on_writable: Callable[[], None] = ignore
         self._loop = asyncio.get_running_loop()
@@ -240,7 +244,9 @@ class MessageConnection(ABC):
                 timer.cancel()
         self._lost = True
         self._unwritten = []
-        self._on_lost(self._end_reason(error))
+        reason = self._end_reason(error)
+        self._release_machine()
+        self._on_lost(reason)
 
     # --- timeouts ---------------------------------------------------------------------------
 

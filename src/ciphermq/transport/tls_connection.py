@@ -262,3 +262,7 @@ class TlsConnection(ABC):
         else:
             fault = error if error is not None else EOFError()
             self._on_failed(self._reason or tls_errors.explain(fault, self.role.peer, self.peer))
+        # A connection and its session refer to each other, so only the garbage collector frees
+        # them. The collector counts objects and not bytes, so a busy broker could keep the buffers
+        # of hundreds of ended connections. Each layer therefore frees its buffers at the end.
+        self._pump.release()

@@ -18,6 +18,7 @@ The caller owns the transport and the clock, and drives the connection:
    failed call, send them before closing the connection: they tell the peer why it ended.
 4. `end` sends close_notify; `ended` is True once the peer has sent its own. If the transport ends
    without it, the connection was cut: call `receive_eof`, and `fill` raises an error.
+5. Once the transport has ended, `release` frees the connection's memory in OpenSSL.
 
 After a TLS 1.3 handshake OpenSSL sends nothing by itself (there is no renegotiation, and this
 module requests no key update), so reading never waits for writing, nor writing for reading. A cut
@@ -88,6 +89,15 @@ class TlsPump:
         """Whether this side has finished its handshake. In TLS 1.3 a server may still refuse the
         client after that, and the client then gets the alert with its first `fill`.
         """
+        self.peer_certificate = b""
+        """The peer's certificate in DER. It is empty until the handshake is finished, and if the
+        peer has sent none.
+        """
+        self.version = ""
+        """The negotiated version, such as ``TLSv1.3``, or "" until the handshake is finished."""
+        self.protocol: str | None = None
+        """The protocol that both sides agreed on in the finished handshake (ALPN, RFC 7301)."""
+        self._released = False
         self.ended = False
         """Whether the peer has sent close_notify."""
         self.records_out = 0
@@ -124,6 +134,9 @@ class TlsPump:
             note_start(error, self._start)
             raise
         self.established = True
+        self.peer_certificate = self._ssl.getpeercert(True) or b""
+        self.version = self._ssl.version() or ""
+        self.protocol = self._ssl.selected_alpn_protocol()
         return True
 
     def fill(self, buffer: memoryview) -> int:
@@ -179,24 +192,21 @@ class TlsPump:
 
     def end(self) -> None:
         """Send close_notify."""
+        if self._released:
+            return
         # `unwrap` raises an error if the peer's close_notify has not arrived, or if there is no
         # connection to end. Neither matters here.
         with contextlib.suppress(ssl.SSLError):
             self._ssl.unwrap()
 
-    # --- the peer ---------------------------------------------------------------------------
+    def release(self) -> None:
+        """Free OpenSSL's keys and buffers, because the transport has ended.
 
-    @property
-    def peer_certificate(self) -> bytes:
-        """The peer's certificate in DER, or empty bytes if it has sent none."""
-        return self._ssl.getpeercert(True) or b""
-
-    @property
-    def version(self) -> str:
-        """The negotiated version, such as ``TLSv1.3``, or "" until both sides have agreed."""
-        return self._ssl.version() or ""
-
-    @property
-    def protocol(self) -> str | None:
-        """The protocol that both sides agreed on (ALPN, RFC 7301)."""
-        return self._ssl.selected_alpn_protocol()
+        Afterwards `fill` and `write` raise an error, and `end` does nothing.
+        """
+        del self._ssl
+        self._released = True
+        self._incoming = self._outgoing = ssl.MemoryBIO()
+        self.outgoing = self._outgoing.read
+        # An earlier error is replaced too, because its traceback refers to OpenSSL's objects.
+        self.error = ssl.SSLEOFError(ssl.SSL_ERROR_EOF, "the connection has ended")

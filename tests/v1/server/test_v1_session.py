@@ -19,6 +19,7 @@ from ciphermq.v1.catalog import v1_catalog
 from ciphermq.v1.protocol.codec import MAX_LINE
 from support.queues.server_rig import Rig, batch
 from support.queues.v1_clients import TLS_1_2, TLS_1_3, encode
+from support.waiting import until_async
 from v1.helpers.v1_rig import V1Rig, message
 
 PUBLIC = encode(bindings.crypto_scalarmult_base(bytes(range(32))))
@@ -517,6 +518,18 @@ async def test_a_line_that_is_not_ended_ends_the_connection(begin: Callable[...,
     with pytest.raises(ConnectionError):
         await slow.hear()
     assert await silent.silent()
+
+
+async def test_an_incomplete_line_is_freed_when_its_connection_ends(v1_rig: V1Rig) -> None:
+    peer = await v1_rig.peer()
+    peer.lines._writer.write(b"publish x k " + bytes(100_000))
+    await until_async(lambda: v1_rig.broker.server.context.sessions)
+    (session,) = v1_rig.broker.server.context.sessions
+    machine = session.connection._machine
+    await until_async(lambda: machine._partial)
+    peer.lines._writer.close()
+    await session.connection._tls.wait_closed()
+    assert not machine._partial
 
 
 async def test_a_connection_ends_before_its_keys_wear_out(begin: Callable[..., Any]) -> None:

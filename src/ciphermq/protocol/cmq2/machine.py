@@ -164,6 +164,10 @@ class Cmq2Machine:
         events, self._events = self._events, []
         return events
 
+    def release(self) -> None:
+        """Free an incomplete frame and the cached batches, because the stream has ended."""
+        self._body = self._repeats = None
+
     def _fill(self, body: bytearray, size: int) -> None:
         self._filled += size
         if self._filled == len(body):

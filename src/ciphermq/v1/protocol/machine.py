@@ -76,6 +76,10 @@ class V1Machine(Generic[Heard]):
         heard, self._heard = self._heard, []
         return heard
 
+    def release(self) -> None:
+        """Free an incomplete line, because the stream has ended."""
+        self._partial.clear()
+
     def _receive(self, data: bytes) -> None:
         if self.fault is not None:
             return

@@ -300,6 +300,11 @@ class ZmqTlsConnection(TlsConnection):
             self._finishing = True
             self._loop.call_soon(self._end, None)
 
+    def _end(self, error: BaseException | None) -> None:
+        for messages in (self._plain, self._stuck, self._held):
+            messages.clear()
+        super()._end(error)
+
 
 class _Dealer:
     """The DEALER socket of one client connection."""
