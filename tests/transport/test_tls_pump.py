@@ -70,6 +70,25 @@ def extension(hello: bytes, wanted: int, *, server: bool = False) -> bytes:
     raise AssertionError(f"no extension {wanted}")
 
 
+def test_a_released_pump_keeps_no_bytes_but_knows_its_peer(pair: tuple[TlsPump, TlsPump]) -> None:
+    client, server = pair
+    client.write(b"unread")
+    server.receive(client.outgoing())
+    server.write(b"unsent")
+    known = server.peer_certificate, server.version, server.protocol
+    assert all(known)
+
+    server.release()
+    server.end()
+    assert server.outgoing() == b""
+    assert server._incoming.pending == 0
+    with pytest.raises(ssl.SSLError):
+        drain(server)
+    with pytest.raises(ssl.SSLError):
+        server.write(b"too late")
+    assert (server.peer_certificate, server.version, server.protocol) == known
+
+
 def test_the_key_exchange_is_the_best_that_openssl_knows(certificates: Certificates) -> None:
     # From OpenSSL 3.5 on that is X25519MLKEM768, unless the system prefers another.
     supported_groups, key_share = 10, 51

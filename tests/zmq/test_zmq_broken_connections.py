@@ -19,8 +19,9 @@ from ciphermq.transport.frame_connection import FrameConnection
 from ciphermq.transport.listener import ConnectionAcceptor
 from ciphermq.transport.options import LinkOptions
 from ciphermq.transport.tls_connection import TlsConnection
-from ciphermq.transport.tls_pump import TlsPump
+from ciphermq.transport.tls_pump import CHUNK, TlsPump
 from ciphermq.zmq.protocol.packet import Buffer, PacketHeader, PacketKind, parse
+from ciphermq.zmq.protocol.session import ZMQ_WINDOW
 from ciphermq.zmq.sockets import connection as zmq_connection
 from ciphermq.zmq.sockets import socket_io
 from ciphermq.zmq.sockets.connection import ZmqTlsConnection
@@ -116,6 +117,21 @@ class Pair:
         for channel in (self.client, self.server):
             channel.abort()
             await channel.wait_closed()
+
+
+async def test_an_ended_connection_keeps_no_unsent_or_unread_message(
+    certificates: Certificates,
+) -> None:
+    pair = Pair(certificates)
+    pair.server.pause_reading()
+    pair.client.write([bytes(CHUNK)] * (2 * ZMQ_WINDOW // CHUNK))
+    while pair.to_server:
+        pair.carry()
+    assert pair.client._plain
+    assert pair.server._held
+    await pair.close()
+    assert not pair.client._plain
+    assert not pair.server._held
 
 
 # --- a bad record ---------------------------------------------------------------------------------

@@ -48,7 +48,7 @@ class _FrameParser(Protocol):
         """Process the `nbytes` bytes that were written into the buffer."""
 
     def release(self) -> None:
-        """Free all buffers, because the stream has ended."""
+        """Free what is left of the received frames, because the stream has ended."""
 
 
 class MessageConnection(ABC):
@@ -244,6 +244,7 @@ class MessageConnection(ABC):
                 timer.cancel()
         self._lost = True
         self._unwritten = []
+        # The reason may name an incomplete frame, so find it before the machine frees that frame.
         reason = self._end_reason(error)
         self._release_machine()
         self._on_lost(reason)

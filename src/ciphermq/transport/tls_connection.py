@@ -264,5 +264,5 @@ class TlsConnection(ABC):
             self._on_failed(self._reason or tls_errors.explain(fault, self.role.peer, self.peer))
         # A connection and its session refer to each other, so only the garbage collector frees
         # them. The collector counts objects and not bytes, so a busy broker could keep the buffers
-        # of hundreds of ended connections. Each layer therefore frees its buffers at the end.
+        # of hundreds of ended connections. So each layer frees its own buffers at the end.
         self._pump.release()

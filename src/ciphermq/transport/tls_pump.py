@@ -202,7 +202,8 @@ class TlsPump:
     def release(self) -> None:
         """Free OpenSSL's keys and buffers, because the transport has ended.
 
-        Afterwards `fill` and `write` raise an error, and `end` does nothing.
+        Call this method only once, and don't call `handshake` after it. Afterwards `fill` and
+        `write` raise an error, and `end` does nothing.
         """
         del self._ssl
         self._released = True

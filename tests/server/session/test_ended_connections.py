@@ -14,7 +14,7 @@ import weakref
 import pytest
 
 from ciphermq._common import limits
-from ciphermq.errors import CipherMQError
+from ciphermq.errors import CipherMQError, TlsFailed
 from ciphermq.protocol.cmq2.codec import encode
 from ciphermq.protocol.cmq2.frames import DeliverFrame, Hello, PublishFrame
 from ciphermq.transport.dialler import dial
@@ -91,9 +91,9 @@ async def test_the_tls_state_of_a_refused_handshake_is_freed(rig, zmq, openssl_o
         without_certificate.load_verify_locations(cadata=authority)
     without_certificate.set_alpn_protocols(["cmq/2"])
     url = rig.broker.zmq_url if zmq else rig.broker.url
-    with pytest.raises(CipherMQError):
+    with pytest.raises(TlsFailed):
         await dial(url, without_certificate, hello=Hello(), on_frame=ignore, on_lost=ignore)
-    await until_async(lambda: not openssl_objects)
+    await until_async(lambda: not openssl_objects, seconds=30)
 
 
 async def test_an_incomplete_frame_is_freed(rig, zmq):
@@ -110,6 +110,20 @@ async def test_an_incomplete_frame_is_freed(rig, zmq):
     finally:
         tracemalloc.stop()
     assert before - after > SIZE // 2
+
+
+async def test_a_frame_that_broke_the_protocol_is_freed(rig, zmq):
+    client, session = await connected(rig, zmq)
+    misnumbered = b"".join(encode(PublishFrame(7, restart=False, sealed=batch(size=SIZE))))
+    tracemalloc.start()
+    try:
+        client.link._write([misnumbered], len(misnumbered))
+        await wait_for_end(client, session)
+        kept, _ = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert "7" in str(await client.ended())
+    assert kept < SIZE // 2
 
 
 async def test_a_batch_that_was_cached_for_further_deliveries_is_freed(rig, zmq):

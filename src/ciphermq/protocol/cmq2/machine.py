@@ -167,6 +167,9 @@ class Cmq2Machine:
     def release(self) -> None:
         """Free an incomplete frame and the cached batches, because the stream has ended."""
         self._body = self._repeats = None
+        if self.fault is not None:
+            # The error's traceback and causes refer to the frame that broke the protocol.
+            self.fault.__traceback__ = self.fault.__cause__ = self.fault.__context__ = None
 
     def _fill(self, body: bytearray, size: int) -> None:
         self._filled += size

@@ -79,6 +79,9 @@ class V1Machine(Generic[Heard]):
     def release(self) -> None:
         """Free an incomplete line, because the stream has ended."""
         self._partial.clear()
+        if self.fault is not None:
+            # The error's traceback and causes refer to the line that broke the protocol.
+            self.fault.__traceback__ = self.fault.__cause__ = self.fault.__context__ = None
 
     def _receive(self, data: bytes) -> None:
         if self.fault is not None:

@@ -301,6 +301,7 @@ class ZmqTlsConnection(TlsConnection):
             self._loop.call_soon(self._end, None)
 
     def _end(self, error: BaseException | None) -> None:
+        """Free the messages that can no longer be sent or read, and report the end."""
         for messages in (self._plain, self._stuck, self._held):
             messages.clear()
         super()._end(error)
