@@ -1,5 +1,6 @@
 from __future__ import annotations
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -124,6 +125,35 @@ def test_stored_slices_leave_memory_and_are_read_for_duplicates_only() -> None:
     while dedup.sweep(WINDOW):
         pass
     assert slices.there == {}
+
+
+@pytest.mark.parametrize("compacted_again", [False, True])
+@pytest.mark.parametrize("refused", [(), (2,), (3,), (2, 3)], ids=str)
+def test_compaction_remembers_a_pending_batch_only_if_the_disk_stores_it(
+    refused: tuple[int, ...], compacted_again: bool
+) -> None:
+    """A refused batch that counts as a duplicate after a restart would be confirmed and lost."""
+    rig = Rig()
+    rig.queue()
+    rig.publish_again(1)
+    end = rig.log.append(*rig.broker.topology.snapshot())
+    pending = {number: rig.publish_again(number, durable=False).lsn for number in (2, 3)}
+    # The next segment begins between the pending batches and the deduplication table's record.
+    next_end = rig.log.append(*rig.broker.topology.snapshot())
+    assert not rig.broker.copy_dedup(end, 100)
+    for number in refused:
+        rig.broker.undo(pending[number])
+        rig.log.records = [each for each in rig.log.records if each[0] != pending[number]]
+    rig.sync()
+    if compacted_again:
+        end = next_end
+        assert not rig.broker.copy_dedup(end, 100)
+        rig.sync()
+    rig.log.records = [each for each in rig.log.records if each[0] >= end]
+
+    rig.restart()
+    stored_anew = tuple(number for number in (1, 2, 3) if not rig.publish_again(number).duplicate)
+    assert stored_anew == refused
 
 
 def test_compactions_under_steady_publishes_leave_the_table_in_full_slices() -> None:

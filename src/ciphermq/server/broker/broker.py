@@ -8,7 +8,7 @@ to assign messages to consumers, `recovery` to replay the journal, `dead_letters
 from __future__ import annotations
 
 import math
-from collections import deque
+from collections import defaultdict, deque
 from itertools import islice
 from typing import Final, NamedTuple
 
@@ -28,6 +28,7 @@ from ciphermq.protocol.retry_policy import WaitsFor
 from ciphermq.server.broker.assignment import Assignment
 from ciphermq.server.broker.browsing import entries_after, entries_from
 from ciphermq.server.broker.dead_letters import DeadLetters
+from ciphermq.server.broker.dedup import Slice
 from ciphermq.server.broker.exclusive import admit
 from ciphermq.server.broker.history import DeliveryHistory
 from ciphermq.server.broker.merging import merge_siblings
@@ -780,8 +781,17 @@ class Broker:
         """
         dedup = self.state.dedup
         slices = list(islice(dedup.before(before), most + 1))
+        # A full disk may refuse a batch that is not durable yet, and still accept the slice's
+        # record. If that record named the batch, a restarted broker would confirm the resent batch
+        # as a duplicate without storing it. So the record leaves such a batch out, and the slice
+        # goes on depending on the batch's own record.
+        pending: defaultdict[Slice | None, dict[tuple[str, int], int]] = defaultdict(dict)
+        for batch, lsn in self._publishing.items():
+            pending[dedup.slice_of(*batch)][batch] = lsn
         for slice_ in slices[:most]:
-            slice_.lsn = self.state.append(RecordKind.DEDUP, dedup.record(slice_))
+            record = dedup.record(slice_, without=pending[slice_])
+            lsn = self.state.append(RecordKind.DEDUP, record)
+            slice_.lsn = min(pending[slice_].values(), default=lsn)
         return len(slices) > most
 
     # --- numbers ------------------------------------------------------------------------------

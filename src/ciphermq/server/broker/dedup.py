@@ -26,7 +26,7 @@ bucket, or that each cause a read from disk.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from struct import Struct
 from typing import Final, Protocol
 
@@ -158,6 +158,11 @@ class Dedup:
             return None
         slice_, at = found
         return int.from_bytes(self._contents(slice_)[1][at + _ID_SIZE : at + _WHOLE], "big")
+
+    def slice_of(self, client: str, batch_id: int) -> Slice | None:
+        """Return the part of the table that has the client's batch; None if not remembered."""
+        found = self._locate(client, batch_id.to_bytes(_ID_SIZE, "big"))
+        return None if found is None else found[0]
 
     def _locate(self, client: str, key: bytes) -> tuple[Slice, int] | None:
         """Return the part of the table that has the batch id `key`, and the row's byte offset."""
@@ -320,8 +325,12 @@ class Dedup:
             self._closed = True
         return (slice_ for slice_ in list(self._slices) if slice_.lsn < lsn and slice_.count)
 
-    def record(self, slice_: Slice) -> DedupRecord:
-        """Return a journal record with all batches that one part of the table remembers."""
+    def record(self, slice_: Slice, without: Iterable[tuple[str, int]] = ()) -> DedupRecord:
+        """Return a journal record with the batches that one part of the table remembers.
+
+        `without` has the client and the id of each batch that the record must leave out.
+        """
+        left_out = {(client, batch_id.to_bytes(_ID_SIZE, "big")) for client, batch_id in without}
         numbered, rows = self._contents(slice_)
         clients, rows = list(numbered), bytes(rows)
         parts: dict[str, list[bytes]] = {}
@@ -329,7 +338,8 @@ class Dedup:
             number = rows[at + _WHOLE : at + _ROW]
             if number != _FORGOTTEN:
                 client = clients[int.from_bytes(number, "big")]
-                parts.setdefault(client, []).append(rows[at : at + _WHOLE])
+                if not left_out or (client, rows[at : at + _ID_SIZE]) not in left_out:
+                    parts.setdefault(client, []).append(rows[at : at + _WHOLE])
         return DedupRecord(
             slice_.newest_ms, {client: b"".join(each) for client, each in parts.items()}
         )
