@@ -156,6 +156,19 @@ def test_compaction_remembers_a_pending_batch_only_if_the_disk_stores_it(
     assert stored_anew == refused
 
 
+def test_the_disk_can_refuse_a_forgotten_batch_and_its_resent_copy() -> None:
+    """An error in `undo` would keep the publishers from learning of the refusal."""
+    rig = Rig(BrokerLimits(max_dedup_entries=2))
+    rig.queue()
+    pending = [rig.publish_again(number, durable=False) for number in (1, 2, 3, 1, 4)]
+    assert not any(each.duplicate for each in pending)
+    for each in pending:
+        rig.broker.undo(each.lsn)
+    rig.sync()
+    assert rig.info().messages_ready == 0
+    assert rig.broker.confirmed == 0
+
+
 def test_compactions_under_steady_publishes_leave_the_table_in_full_slices() -> None:
     """Each slice costs memory and a step of compaction, so their number must not creep up."""
     rig = Rig(BrokerLimits(max_dedup_entries=160))  # sixteen slices of ten batches

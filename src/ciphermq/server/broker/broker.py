@@ -278,7 +278,9 @@ class Broker:
         else:
             return
         self._not_durable.remove(batch)
-        del self._publishing[batch.sender, batch.id]
+        # A small deduplication table can forget a batch that is still waiting for the disk. A
+        # resent copy then waits too, under the same key, and both copies may be refused.
+        self._publishing.pop((batch.sender, batch.id), None)
         state.dedup.forget(batch.sender, batch.id)
         for entry in batch.all_entries():
             state.remove_ready(entry, entry.live)
