@@ -393,6 +393,21 @@ def test_a_malformed_file_is_named(certificates: Certificates, tmp_path: Path) -
             certificates.client("alice", **{what: tmp_path / "junk"})
 
 
+def test_a_certificate_that_vanishes_after_openssl_has_read_it_is_named(
+    certificates: Certificates, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    certificates.server()
+    load_chain = ssl.SSLContext.load_cert_chain
+
+    def load_and_delete(context, certificate, *arguments, **options):
+        load_chain(context, certificate, *arguments, **options)
+        Path(certificate).unlink()
+
+    monkeypatch.setattr(ssl.SSLContext, "load_cert_chain", load_and_delete)
+    with pytest.raises(IdentityError, match=r"server\.crt"):
+        certificates.server()
+
+
 def test_a_key_of_another_certificate_is_refused(certificates: Certificates) -> None:
     certificates.client("alice")
     certificates.client("bob")

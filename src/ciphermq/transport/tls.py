@@ -139,6 +139,8 @@ def _own_authorities(certificate: Path) -> list[x509.Certificate]:
         return _authorities(certificate)
     except IdentityError:
         return []
+    except OSError as error:
+        raise IdentityError(f"the certificate {certificate} can't be read: {error}") from error
 
 
 def _authorities(path: Path) -> list[x509.Certificate]:
