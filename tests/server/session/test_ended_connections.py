@@ -75,7 +75,7 @@ async def test_the_tls_state_is_freed(rig, zmq, openssl_objects, side, ending):
     await wait_for_end(client, session)
     assert not openssl_objects
 
-    # A session may still finish its work after the end, and must then be able to call these.
+    # A session may still finish its work after its connection's end, so no method may raise.
     for connection in (client.link, session.connection):
         connection.close()
         connection.fail(CipherMQError("too late"))
@@ -122,7 +122,7 @@ async def test_a_frame_that_broke_the_protocol_is_freed(rig, zmq):
         kept, _ = tracemalloc.get_traced_memory()
     finally:
         tracemalloc.stop()
-    assert "7" in str(await client.ended())
+    assert "number 7" in str(await client.ended())
     assert kept < SIZE // 2
 
 
