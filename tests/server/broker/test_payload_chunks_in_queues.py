@@ -181,6 +181,35 @@ def test_what_the_disk_had_no_space_for_can_come_again(rig: PayloadRig) -> None:
     assert rig.broker.topology.queue(CHUNKS).messages_ready == 2  # type: ignore[union-attr]
 
 
+@pytest.mark.parametrize("is_refused", [False, True])
+def test_a_purged_manifest_keeps_its_chunks_until_the_disk_has_answered(
+    rig: PayloadRig, is_refused: bool
+) -> None:
+    chunk = rig.part(1)
+    rig.sync()
+    manifest = rig.part(0, "q")
+    rig.broker.purge("q")
+    rig.broker.sweep(rig.now)
+    assert rig.broker.next_deadline() > rig.now
+    if rig.paging is not None:
+        rig.begin_checkpoint()
+    if is_refused:
+        rig.broker.undo(manifest.lsn)
+        rig.log.records = [each for each in rig.log.records if each[0] != manifest.lsn]
+    rig.sync()
+    if is_refused and rig.paging is not None:
+        while rig.collect():
+            pass
+        assert rig.saved
+        Rig.restart(rig)  # from that checkpoint, without making another
+    rig.sweep()
+    if is_refused:
+        resent = rig.broker.state.batches[rig.part(0, "q").seq]
+        assert rig.broker.state.payloads.chunk(resent, 1).seq == chunk.seq
+    else:
+        assert rig.broker.topology.queue(CHUNKS) is None
+
+
 @pytest.mark.parametrize("restarted", [False, True])
 def test_an_unfinished_payload_is_deleted_after_the_idle_timeout(
     rig: PayloadRig, restarted: bool

@@ -568,7 +568,7 @@ class Broker:
         )
         others = [state.dedup.next_deadline()]
         if payloads.found or payloads.left:
-            others.append(payloads.next_deadline(state.times))
+            others.append(payloads.next_deadline(state.times, state.durable))
         for at_ms in others:
             if at_ms is not None and at_ms < soonest:
                 soonest = at_ms
@@ -601,7 +601,7 @@ class Broker:
         for batch in state.payloads.leaving(_SWEEP_CHUNKS):
             for entry in batch.all_entries():
                 state.remove(entry, entry.live)
-        queues, unfinished = state.payloads.due(now, _SWEEP, state.times)
+        queues, unfinished = state.payloads.due(now, _SWEEP, state.times, state.durable)
         for queue in queues:
             self.topology.delete_queue(queue.spec.name, if_empty=False, if_unused=False)
         for payload in unfinished:

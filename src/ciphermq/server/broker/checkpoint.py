@@ -94,7 +94,7 @@ class Collector:
         self._settled = False
         self._topology = topology.snapshot()[1]
         self._pages = pager.summaries()
-        self._ended = state.payloads.ended()
+        self._ended = list(state.payloads.ended(state.durable))
         # The deduplication table is divided into slices, and each slice has the number (lsn) of the
         # journal record that stores it. Copy these numbers now. While the checkpoint is being made,
         # compaction may write a slice to the journal again, which changes its number. The

@@ -16,7 +16,7 @@ million chunks, so its chunks are removed in small steps after the queue is dele
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import islice, takewhile
 from typing import NamedTuple
 
@@ -336,17 +336,23 @@ class Payloads:
 
     # --- the end ------------------------------------------------------------------------------
 
-    def ended(self) -> list[tuple[str, int]]:
-        """Return the large payloads that can be deleted, because no queue holds their manifest.
+    def ended(self, durable: int) -> Iterator[tuple[str, int]]:
+        """Yield the large payloads that can be deleted, because no queue holds their manifest.
 
-        A manifest is the small message that consumers receive in place of the payload.
+        A manifest is the small message that consumers receive in place of the payload. A purge can
+        remove a manifest whose journal record is later than `durable`. Such a payload is left out:
+        a full disk may still refuse the manifest, and the sender then resends only the manifest.
         """
-        return list(self._ended)
+        return (name for name, each in self._ended.items() if each.manifest_seq <= durable)
+
+    def _deletable(self, durable: int) -> Iterator[Queue]:
+        """Yield the chunk queues of the ended payloads that no `hold` keeps."""
+        return (self._ended[name].queue for name in self.ended(durable) if name not in self._held)
 
     def end(self, names: Iterable[tuple[str, int]]) -> None:
         """Mark these large payloads as deletable again, when a checkpoint is restored.
 
-        `names` is the list that `ended` returned when the checkpoint was made.
+        `names` are those that `ended` yielded when the checkpoint was made.
         """
         self._ended.update((name, self._found[name]) for name in names if name in self._found)
 
@@ -376,16 +382,18 @@ class Payloads:
         self._new = [payload for payload in left if not payload.touched_ms]
         self._open = {payload.name: payload for payload in left if payload.touched_ms}
 
-    def next_deadline(self, times: Times) -> int | None:
+    def next_deadline(self, times: Times, durable: int) -> int | None:
         """Return when `due` or `leaving` next has work, or None if nothing is scheduled."""
-        if self._new or self._leaving or any(name not in self._held for name in self._ended):
+        if self._new or self._leaving or next(self._deletable(durable), None) is not None:
             return 0
         oldest = next(iter(self._open.values()), None)
         if oldest is None or times.expiry_paused:
             return None
         return oldest.touched_ms + self._idle_ms - times.of_retention(0)
 
-    def due(self, now: int, most: int, times: Times) -> tuple[list[Queue], list[UnfinishedPayload]]:
+    def due(
+        self, now: int, most: int, times: Times, durable: int
+    ) -> tuple[list[Queue], list[UnfinishedPayload]]:
         """Return the chunk queues of the large payloads to delete now, and the unfinished payloads.
 
         A payload is deleted when no queue holds its manifest (the message that represents it) any
@@ -398,8 +406,7 @@ class Payloads:
                 payload.touched_ms = now
                 self._open[payload.name] = payload
         self._new.clear()
-        ended = (each.queue for name, each in self._ended.items() if name not in self._held)
-        queues = list(islice(ended, most))
+        queues = list(islice(self._deletable(durable), most))
         late = takewhile(
             lambda payload: payload.touched_ms + self._idle_ms <= now, self._open.values()
         )
