@@ -528,6 +528,27 @@ async def test_acks_go_on_out_of_the_reserve(running: Open, tmp_path: Path) -> N
     assert engine.queue("q").batches == 0
 
 
+@pytest.mark.parametrize(("is_full", "step"), [(True, "undo"), (False, "durable")])
+async def test_a_bug_in_applying_the_disks_answer_stops_the_broker(
+    running: Open, monkeypatch: pytest.MonkeyPatch, is_full: bool, step: str
+) -> None:
+    files = MoodyFiles()
+    engine = await running(files=files)
+    failures: list[Exception] = []
+    engine.on_failure(failures.append)
+    raised: list[Exception] = []
+    loop = asyncio.get_running_loop()
+    loop.set_exception_handler(lambda _, context: raised.append(context["exception"]))
+    monkeypatch.setattr(engine._broker, step, lambda lsn: {}[lsn])
+    files.full = is_full
+    (answer,) = await asyncio.gather(engine.publish(batch(size=5000)), return_exceptions=True)
+    assert isinstance(answer, JournalFailed) == is_full
+    assert [type(each) for each in failures + raised] == [JournalFailed, KeyError]
+    files.full = False
+    with pytest.raises(Unavailable):
+        await engine.publish(batch())
+
+
 async def test_a_failed_sync_is_final(running: Open) -> None:
     files = MoodyFiles()
     engine = await running(files=files)
