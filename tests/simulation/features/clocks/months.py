@@ -6,6 +6,7 @@ Certificates, CRLs and records are renewed in time, or after they have expired.
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from typing import Final
@@ -29,6 +30,8 @@ from simulation.world import World
 
 _IN_TIME: Final = 340
 """The day on which a careful operator renews all certificates."""
+_RECOVERY: Final = 20.0
+"""Seconds after the faults in which an Outbox's messages reach the broker."""
 
 
 @dataclass
@@ -50,6 +53,8 @@ class Months(Feature):
         self.passed = 0
         """The days so far."""
         self._delayed: list[tuple[Sent, float]] = []
+        self._late_days = 0.0
+        """The longest delay that a clock which was ahead has measured, plus that clock's error."""
 
     def prepare(self) -> None:
         if self.choices.random() < 0.3:
@@ -68,6 +73,8 @@ class Months(Feature):
             if "wrong-clock" not in self.world.plan.features:
                 sent.due = float("inf")
                 self._delayed.append((sent, days))
+            elif (error := self.world.programs[application.name].machine.clock_error) > 0:
+                self._late_days = max(self._late_days, days + error / DAY)
 
     async def _pause(self) -> None:
         await asyncio.sleep(self.choices.uniform(0, self.world.plan.seconds / 3))
@@ -92,6 +99,20 @@ class Months(Feature):
             office.bring_online(name)
         await self._pause()
         office.ca.renew_what_has_expired(CLERKS)
+
+    def repair(self) -> None:
+        if self._late_days:
+            self.world.operator.loop.create_task(self._end_late_delays())
+
+    async def _end_late_delays(self) -> None:
+        """Let more days pass, because an Outbox's delay counts from its sender's wrong time."""
+        await asyncio.sleep(_RECOVERY)
+        engine, office = self.world.broker.engine, office_of(self.world)
+        queues = map(engine.queue, self.world.queues) if engine else ()
+        if any(each and each.messages_delayed for each in queues):
+            self._pass(min(math.ceil(self._late_days), 366))
+            office.ca.renew_what_has_expired(CLERKS)
+            office.repair()
 
     def _pass(self, days: int) -> None:
         world = self.world
