@@ -172,7 +172,7 @@ def lasting_skip(monkeypatch):
 def test_parking_leaves_a_locked_row(make_jobs):
     jobs = make_jobs()
     jobs.begin_to_cancel()
-    assert jobs.write(parking.park(jobs.route, 0, range(now_ms(), 1 << 62))) == {jobs.seqs[0]}
+    assert jobs.write(parking.park(jobs.route, 0, now_ms())) == {jobs.seqs[0]}
     assert jobs.stored.sql("SELECT again_ms FROM @waiting ORDER BY seq") == [(0,), (1,)]
 
 

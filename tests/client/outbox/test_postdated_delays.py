@@ -1,4 +1,4 @@
-"""A delay that began while its sender's clock was far ahead ends neither early nor in a failure."""
+"""A delayed message that was added while its sender's clock was far ahead doesn't fail."""
 
 from __future__ import annotations
 

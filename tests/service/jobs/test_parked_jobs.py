@@ -2,13 +2,9 @@
 
 from __future__ import annotations
 
-import time
-from types import SimpleNamespace
-
 import pytest
 
 from ciphermq import Receipts, Service
-from ciphermq._common import clock
 from ciphermq._common.clock import now_ms
 from ciphermq._common.limits import DAY
 from ciphermq.client.database.operations import query
@@ -97,21 +93,6 @@ def test_only_the_distant_jobs_that_the_service_handles_are_parked(where, broker
     monkeypatch.setattr(parking, "horizon_ms", lambda *_: later_ms)
     until(lambda: billing.count(f"sent_ms BETWEEN {now_ms() + 7 * DAY_MS} AND {later_ms}") == 5)
     assert billing.parked() == 8
-
-
-@in_sqlite
-def test_a_job_from_a_clock_that_was_ahead_is_parked_for_its_own_delay(where, broker, monkeypatch):
-    billing = Billing(broker, where)
-    ahead = SimpleNamespace(**vars(time))
-    ahead.time_ns = lambda: time.time_ns() + 200 * DAY * 10**9
-    billing.stop()
-    place(billing.service, 1, delay=100 * DAY)
-    with monkeypatch.context() as patch:
-        patch.setattr(clock, "source", ahead)
-        place(billing.service, 2, delay=300 * DAY)
-    billing.start()
-    until(lambda: billing.parked() == 2)
-    assert billing.count(f"due_ms > {now_ms() + 300 * DAY_MS}") == 0
 
 
 @in_sqlite

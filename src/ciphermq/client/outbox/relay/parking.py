@@ -30,7 +30,7 @@ from ciphermq.client.identity.files import RotationSettings
 from ciphermq.client.identity.identity import Identity
 from ciphermq.client.outbox import row_locks, row_states
 from ciphermq.client.outbox.outcomes import numbers
-from ciphermq.client.outbox.relay import postdated_delays, unreadable_rows
+from ciphermq.client.outbox.relay import unreadable_rows
 from ciphermq.client.outbox.relay.unreadable_rows import FailedPage
 from ciphermq.client.rotation.hard_limit import EARLY_MS
 from ciphermq.client.sending.sealing import Route
@@ -85,10 +85,6 @@ class ParkingRule:
         """Return the latest due time of the jobs that belong at the broker now."""
         return horizon_ms(self._identity.settings.rotation, now_ms)
 
-    def distant(self, now_ms: int) -> range:
-        """Return the due times of the jobs to park. The relay corrects any later due time first."""
-        return range(self.horizon_ms(now_ms) + 1, postdated_delays.latest_due_ms(now_ms) + 1)
-
     def fail_leaving(
         self, route: int, first: int, key_id: bytes, error: CipherMQError, now_ms: int
     ) -> Operation[FailedPage | None]:
@@ -118,13 +114,13 @@ class ParkingRule:
         return due_ms > self.horizon_ms(int.from_bytes(base[:6], "big"))
 
 
-def park(route: int, first: int, distant: range) -> Operation[set[int]]:
-    """Park the jobs whose due time is in `distant`, in a page of a route's rows from `first` on.
+def park(route: int, first: int, horizon_ms: int) -> Operation[set[int]]:
+    """Park the jobs due after `horizon_ms` in a page of a route's rows, from the `seq` `first` on.
 
     Returns the rows that were left out, because another transaction has locked them.
     """
     rows = yield from _page("due_ms, receipts", route, first)
-    seqs = [seq for _, seq, due_ms, receipts in rows if receipts == 1 and due_ms in distant]
+    seqs = [seq for _, seq, due_ms, receipts in rows if receipts == 1 and due_ms > horizon_ms]
     if not seqs:
         return set()
     return (yield from row_locks.update(row_states.SET_PARKED, f"seq IN ({numbers(seqs)})"))
