@@ -181,6 +181,17 @@ def test_what_the_disk_had_no_space_for_can_come_again(rig: PayloadRig) -> None:
     assert rig.broker.topology.queue(CHUNKS).messages_ready == 2  # type: ignore[union-attr]
 
 
+def test_a_payload_whose_manifest_is_resent_to_a_full_disk_is_not_idle(rig: PayloadRig) -> None:
+    rig.part(1)
+    rig.sync()
+    for _ in range(3):
+        rig.broker.undo(rig.part(0, "q").lsn)
+        rig.advance(PAYLOAD_IDLE - 10)
+    assert rig.broker.topology.queue(CHUNKS) is not None
+    rig.advance(10)
+    assert rig.broker.topology.queue(CHUNKS) is None
+
+
 @pytest.mark.parametrize("is_refused", [False, True])
 def test_a_purged_manifest_keeps_its_chunks_until_the_disk_has_answered(
     rig: PayloadRig, is_refused: bool

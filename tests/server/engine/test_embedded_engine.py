@@ -541,12 +541,16 @@ async def test_a_bug_in_applying_the_disks_answer_stops_the_broker(
     loop.set_exception_handler(lambda _, context: raised.append(context["exception"]))
     monkeypatch.setattr(engine._broker, step, lambda lsn: {}[lsn])
     files.full = is_full
-    (answer,) = await asyncio.gather(engine.publish(batch(size=5000)), return_exceptions=True)
+    # The disk takes the queue's record even when it is full, so a durable group follows the batch.
+    work = engine.publish(batch(size=5000)), engine.declare_queue(QueueSpec("later"))
+    answer, _ = await asyncio.gather(*work, return_exceptions=True)
     assert isinstance(answer, JournalFailed) == is_full
     assert [type(each) for each in failures + raised] == [JournalFailed, KeyError]
     files.full = False
     with pytest.raises(Unavailable):
         await engine.publish(batch())
+    await engine.stop()
+    assert (engine._broker.confirmed, len(raised)) == (0, 1)
 
 
 async def test_a_failed_sync_is_final(running: Open) -> None:

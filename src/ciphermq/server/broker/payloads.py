@@ -104,7 +104,7 @@ class _Payload:
         manifest for each queue.
         """
         self.touched_ms = 0
-        """When the last chunk arrived, or 0 if the idle timeout has not started yet."""
+        """When the last chunk or manifest arrived, or 0 if the idle timeout has not started."""
 
     @property
     def name(self) -> tuple[str, int]:
@@ -255,6 +255,7 @@ class Payloads:
         if payload is not None:
             payload.manifest_seq = batch.seq
             payload.messages.add(batch.seq)
+            payload.touched_ms = now  # a full disk may refuse the manifest for a long time
             self._open.pop(payload.name, None)
             self._ended.pop(payload.name, None)
             return
@@ -339,9 +340,10 @@ class Payloads:
     def ended(self, durable: int) -> Iterator[tuple[str, int]]:
         """Yield the large payloads that can be deleted, because no queue holds their manifest.
 
-        A manifest is the small message that consumers receive in place of the payload. A purge can
-        remove a manifest whose journal record is later than `durable`. Such a payload is left out:
-        a full disk may still refuse the manifest, and the sender then resends only the manifest.
+        A manifest is the small message that consumers receive in place of the payload. `durable` is
+        the number of the last journal record on the disk. A purge can remove a manifest with a
+        later record, and such a payload is left out: a full disk may still refuse the manifest, and
+        the sender then resends only the manifest.
         """
         return (name for name, each in self._ended.items() if each.manifest_seq <= durable)
 
