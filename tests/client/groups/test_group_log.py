@@ -19,6 +19,7 @@ from ciphermq.crypto.keystore.keys import load_public
 from ciphermq.crypto.sealing.groups import open_keys
 from ciphermq.errors import (
     AlgorithmNotApproved,
+    BadRequest,
     KeyRecordMalformed,
     KeyRecordRevoked,
     KeyRecordRolledBack,
@@ -32,11 +33,14 @@ from ciphermq.protocol import grouprecord, keyrecord
 from ciphermq.protocol.grouprecord import GroupRecord
 from ciphermq.protocol.suites import Suite
 from ciphermq.server.keys.key_directory import KeyDirectory
+from support.machine.passing_days import Calendar, calendar
 from support.queues.broker import Broker
 from support.queues.deployment import Deployment, now_ms
 from support.queues.retries import without_retries
 
 pytestmark = pytest.mark.extended
+
+__all__ = ["calendar"]
 
 Join = Callable[..., Awaitable[Client]]
 GROUP = "alice/jobs"
@@ -237,6 +241,20 @@ async def test_the_owner_seals_nothing_to_the_key_of_an_unconfirmed_removal(
     await alice.sender(GROUP).send("a renewal that failed stops nothing")
     with refusing(broker):
         await alice.groups.remove(GROUP, "bob")
+    with pytest.raises(KeyRecordRolledBack):
+        await alice.sender(GROUP).send("not for bob")
+    await alice.groups.keep()
+    await alice.sender(GROUP).send("to the new key")
+
+
+async def test_the_owner_seals_nothing_to_the_key_of_a_removal_under_a_wrong_clock(
+    calendar: Calendar, alice: Client, bob: Client
+) -> None:
+    await alice.groups.create(GROUP, ["bob"])
+    calendar.set_clocks(clients=400)
+    with pytest.raises(BadRequest):
+        await alice.groups.remove(GROUP, "bob")
+    calendar.set_clocks()
     with pytest.raises(KeyRecordRolledBack):
         await alice.sender(GROUP).send("not for bob")
     await alice.groups.keep()
