@@ -29,7 +29,7 @@ from cryptography.hazmat.primitives.serialization import (
 
 from ciphermq._common import limits
 from ciphermq.client.identity.identity import Identity
-from ciphermq.errors import WaitTimeout
+from ciphermq.errors import CertificateError, WaitTimeout
 from ciphermq.transport import tls
 from ciphermq.zmq import TlsDealer, TlsRouter, client_context, server_context
 from support.queues.deployment import make_deployment, now_ms
@@ -119,6 +119,13 @@ def test_each_renewal_is_used_for_the_next_session(
         serial = holder.issue()
         assert holder.presents() == serial
     assert warned() == []
+
+
+def test_a_server_whose_ca_file_is_gone_refuses_the_client(certificates: Certificates) -> None:
+    both = contexts(certificates)
+    (certificates.authority.path / "ca.crt").unlink()
+    with pytest.raises(CertificateError, match=r"ca\.crt"):
+        presented(**both)
 
 
 def without_its_key(holder: Holder) -> None:

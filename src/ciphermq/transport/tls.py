@@ -130,7 +130,11 @@ def check_issuer(context: ssl.SSLContext, certificate: bytes) -> None:
     if context not in _issuers:
         return  # the application made this context, so its files are unknown
     authority, own = _issuers[context]
-    names.check_issued_by(names.load(certificate), [*_authorities(authority), *own])
+    try:
+        trusted = _authorities(authority)
+    except OSError as error:
+        raise CertificateError(f"the CA's file {authority} can't be read: {error}") from error
+    names.check_issued_by(names.load(certificate), [*trusted, *own])
 
 
 def _own_authorities(certificate: Path) -> list[x509.Certificate]:
