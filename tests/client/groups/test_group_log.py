@@ -14,6 +14,7 @@ import pytest
 from ciphermq import connect
 from ciphermq.client import Client
 from ciphermq.client.group_log import GroupLog
+from ciphermq.client.peer_keys import own_groups
 from ciphermq.crypto import fips, group_records, key_records
 from ciphermq.crypto.keystore.keys import load_public
 from ciphermq.crypto.sealing.groups import open_keys
@@ -259,6 +260,64 @@ async def test_the_owner_seals_nothing_to_the_key_of_a_removal_under_a_wrong_clo
         await alice.sender(GROUP).send("not for bob")
     await alice.groups.keep()
     await alice.sender(GROUP).send("to the new key")
+
+
+@pytest.mark.parametrize("is_refused_again", [False, True])
+async def test_the_owner_seals_nothing_to_the_key_of_a_removal_that_a_kill_has_cut_short(
+    deployment: Deployment,
+    broker: Broker,
+    alice: Client,
+    bob: Client,
+    tmp_path: Path,
+    is_refused_again: bool,
+) -> None:
+    former = await alice.groups.create(GROUP, ["bob"])
+    killed = tmp_path / "killed"
+    shutil.copytree(deployment.identity("alice"), killed)
+    with refusing(broker):
+        await alice.groups.remove(GROUP, "bob")
+    # A kill leaves the signed record on the disk, but not its version in the trust file.
+    shutil.copytree(deployment.identity("alice") / "groups", killed / "groups", dirs_exist_ok=True)
+
+    async def put_group(*_: object) -> bool:
+        raise Unavailable("says the broker")
+
+    with pytest.MonkeyPatch.context() as patch:
+        if is_refused_again:
+            without_retries(patch)
+            patch.setattr(broker.server.context.keys, "put_group", put_group)
+        async with connect(broker.url, identity=killed) as restarted:
+            if is_refused_again:
+                with pytest.raises(KeyRecordRolledBack):
+                    await restarted.sender(GROUP).send("not for bob")
+            else:
+                (key,) = await restarted._key_cache.keys([GROUP])
+                assert key.public_key != former.public_key
+
+
+async def test_the_owners_senders_wait_for_a_removal_that_is_under_way(
+    broker: Broker, alice: Client, bob: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await alice.groups.create(GROUP, ["bob"])
+    keys, stalling, fetched = broker.server.context.keys, asyncio.Event(), asyncio.Event()
+    honest, compare = keys.put_group, own_groups._replacing_version
+    loop = asyncio.get_running_loop()
+
+    async def put_group(*arguments: object) -> bool:
+        stalling.set()
+        await fetched.wait()
+        return await honest(*arguments)
+
+    def compared(*arguments: object) -> int:
+        loop.call_soon_threadsafe(fetched.set)
+        return compare(*arguments)
+
+    monkeypatch.setattr(keys, "put_group", put_group)
+    monkeypatch.setattr(own_groups, "_replacing_version", compared)
+    removing = asyncio.create_task(alice.groups.remove(GROUP, "bob"))
+    await stalling.wait()
+    (key,) = await alice._key_cache.keys([GROUP])
+    assert key.public_key == (await removing).public_key
 
 
 async def test_the_owner_seals_nothing_to_the_key_of_a_cancelled_removal(

@@ -167,15 +167,6 @@ class TrustFile:
             lambda content: _learn_group(content, verified, now_ms, self.follows_keys)
         )
 
-    def note_signed(self, group: str, version: int) -> None:
-        """Refuse a known group's records below `version`, which this identity has signed itself."""
-
-        def change(content: TrustContent) -> None:
-            if (seen := content.clients.get(group)) is not None and seen.version < version:
-                content.clients[group] = msgspec.structs.replace(seen, version=version)
-
-        self._change(change)
-
     def trust(self, client: str, certificate_key_sha256: bytes, now_ms: int) -> None:
         """Trust this certificate key for `client` from now on, because a person has confirmed it.
 

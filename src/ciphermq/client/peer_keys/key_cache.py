@@ -17,6 +17,7 @@ from ciphermq._common.telemetry import get_logger
 from ciphermq.client.connection.fetch_cache import FetchCache
 from ciphermq.client.connection.retry import while_unavailable
 from ciphermq.client.context import ClientContext
+from ciphermq.client.peer_keys import own_groups
 from ciphermq.client.peer_keys.records import client_record, group_record
 from ciphermq.crypto import group_records, key_records
 from ciphermq.crypto.group_records import VerifiedGroup
@@ -138,7 +139,8 @@ class KeyCache:
         if ids.group_owner(client) is not None:
             until_ms = min(until_ms, now_ms() + round(GROUP_KEY_LIFETIME * 1000))
             revoked_ms = group_records.latest_revocation_ms(crls)
-            group = await group_record(
+            fetch = partial(
+                group_record,
                 self._context,
                 client,
                 retry=False,
@@ -146,6 +148,7 @@ class KeyCache:
                 revoked_ms=revoked_ms,
                 copies=self._group_copies,
             )
+            group = await own_groups.with_current_key(self._context, fetch)
             self._warn(client, group.version, group_records.warning(group, now_ms()))
             exposed = any(not crl.serials.isdisjoint(group.certificates) for crl in crls)
             key = ReceiverKey(client, group.key_id, group.suite, group.public_key)
