@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+import sqlite3
+from contextlib import closing
+
 import pytest
 
 from ciphermq import Outbox
 from ciphermq._common.clock import now_ms
 from ciphermq._common.limits import DAY, MAX_DELAY
+from ciphermq.client.outbox.relay import postdated_delays
 from ciphermq.crypto.pki.dates import DAY_MS
 from ciphermq.errors import ClockWrong, WaitTimeout
 from support.machine.passing_days import calendar
@@ -70,3 +74,22 @@ async def test_a_relay_whose_own_clock_is_behind_moves_no_due_time(
     with pytest.raises(WaitTimeout):
         await alice.drain(stored.outbox, limit=0.3)
     assert (stored.sql("SELECT due_ms FROM @waiting"), stored.codes()) == ([due_ms], [])
+
+
+async def test_a_damaged_row_that_is_due_too_late_holds_up_only_its_route(alice, bob, tmp_path):
+    with closing(sqlite3.connect(tmp_path / "outbox.db")) as db, Outbox(db) as outbox:
+        with db:
+            outbox.add(b"damaged", to="bob", queue="other", delay=DAY)
+            db.execute("UPDATE ciphermq_outbox_waiting SET body = x'00', due_ms = 2 * due_ms")
+            outbox.add(b"whole", to="bob")
+        async with Worker(bob, None) as worker, alice.relay(outbox):
+            await until_async(lambda: worker.payloads == [b"whole"])
+
+
+def test_a_row_that_was_encrypted_meanwhile_keeps_its_body_and_its_due_time(make_outbox):
+    stored = make_outbox()
+    stored.add(b"later", delay=DAY)
+    before = stored.sql("SELECT seq, due_ms, body FROM @waiting")
+    stale = postdated_delays.RestartedRow(1, b"plaintext", is_encrypted=False)
+    stored.outbox._store.write(postdated_delays.store({before[0][0]: stale}))
+    assert stored.sql("SELECT seq, due_ms, body FROM @waiting") == before

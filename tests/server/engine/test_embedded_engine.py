@@ -532,21 +532,25 @@ async def test_acks_go_on_out_of_the_reserve(running: Open, tmp_path: Path) -> N
 async def test_a_bug_in_applying_the_disks_answer_stops_the_broker(
     running: Open, monkeypatch: pytest.MonkeyPatch, is_full: bool, step: str
 ) -> None:
-    files = MoodyFiles()
-    engine = await running(files=files)
+    class NearlyFull(MoodyFiles):
+        """A disk that has space only for records without a payload."""
+
+        def pwritev(self, fd: int, buffers, offset: int) -> int:  # type: ignore[no-untyped-def]
+            self.full = is_full and sum(map(len, buffers)) > 5000
+            return super().pwritev(fd, buffers, offset)
+
+    engine = await running(files=NearlyFull())
     failures: list[Exception] = []
     engine.on_failure(failures.append)
     raised: list[Exception] = []
     loop = asyncio.get_running_loop()
     loop.set_exception_handler(lambda _, context: raised.append(context["exception"]))
     monkeypatch.setattr(engine._broker, step, lambda lsn: {}[lsn])
-    files.full = is_full
-    # The disk takes the queue's record even when it is full, so a durable group follows the batch.
+    # The disk takes the queue's record, so a durable group follows the refused batch.
     work = engine.publish(batch(size=5000)), engine.declare_queue(QueueSpec("later"))
     answer, _ = await asyncio.gather(*work, return_exceptions=True)
     assert isinstance(answer, JournalFailed) == is_full
     assert [type(each) for each in failures + raised] == [JournalFailed, KeyError]
-    files.full = False
     with pytest.raises(Unavailable):
         await engine.publish(batch())
     await engine.stop()

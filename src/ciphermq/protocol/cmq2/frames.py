@@ -796,7 +796,7 @@ class Reconnect(Packed, frozen=True):
     TYPE: ClassVar = FrameType.RECONNECT
     reason: str = ""
     now_ms: int = 0
-    """The server's current time if its clock was corrected after its HELLO, otherwise 0."""
+    """The server's current time if its clock was set after its HELLO, otherwise 0."""
 
 
 class Close(Packed, frozen=True):
