@@ -38,6 +38,7 @@ from support.machine.passing_days import Calendar, calendar
 from support.queues.broker import Broker
 from support.queues.deployment import Deployment, now_ms
 from support.queues.retries import without_retries
+from support.waiting import until_async
 
 pytestmark = pytest.mark.extended
 
@@ -293,6 +294,36 @@ async def test_the_owner_seals_nothing_to_the_key_of_a_removal_that_a_kill_has_c
             else:
                 (key,) = await restarted._key_cache.keys([GROUP])
                 assert key.public_key != former.public_key
+
+
+async def test_the_owner_seals_nothing_to_a_replaced_key_that_another_copy_has_renewed(
+    deployment: Deployment, broker: Broker, alice: Client, bob: Client, tmp_path: Path
+) -> None:
+    await alice.groups.create(GROUP, ["bob"])
+    shutil.copytree(deployment.identity("alice"), tmp_path / "copy")
+    with refusing(broker) as kept:
+        await alice.groups.remove(GROUP, "bob")
+    await until_async(lambda: now_ms() > kept[0].version)
+    async with connect(broker.url, identity=tmp_path / "copy") as other:
+        assert (await other.groups.renew(GROUP)).version > kept[0].version
+    with pytest.raises(KeyRecordRolledBack):
+        await alice.sender(GROUP).send("not for bob")
+    await alice.groups.keep()
+    await alice.sender(GROUP).send("to the new key")
+
+
+async def test_a_sender_waits_only_for_the_change_of_its_own_group(
+    broker: Broker, alice: Client, bob: Client
+) -> None:
+    await alice.groups.create(GROUP, ["bob"])
+    with refusing(broker):
+        await alice.groups.remove(GROUP, "bob")
+    changing = GroupLog(alice.identity)
+    async with changing.locked(1), asyncio.timeout(30):
+        waiting = asyncio.create_task(GroupLog(alice.identity).wait_for_new_key(GROUP, 3600))
+        assert not (await asyncio.wait([waiting], timeout=0.05))[0]
+        changing.confirm(GROUP, changing.read(GROUP)[1])
+        await waiting
 
 
 async def test_the_owners_senders_wait_for_a_removal_that_is_under_way(

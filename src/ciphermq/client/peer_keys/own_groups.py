@@ -1,4 +1,4 @@
-"""Keeps a group's owner from sealing to a key that it has itself replaced.
+"""Keeps a group's owner from fetching a key that one of its own unfinished changes has replaced.
 
 The owner stores each record before it sends it to the broker, see `group_log`. If a removal then
 fails, or the process is killed, the broker goes on serving the previous record, whose key the
@@ -10,14 +10,15 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 
+from ciphermq._common.hints import shell_words
 from ciphermq._common.process.threads import in_thread
+from ciphermq._common.telemetry import get_logger
 from ciphermq.client.context import ClientContext
 from ciphermq.client.group_log import GroupLog
-from ciphermq.client.identity.identity import Identity
-from ciphermq.crypto import group_records
 from ciphermq.crypto.group_records import VerifiedGroup
-from ciphermq.errors import CipherMQError
-from ciphermq.protocol import grouprecord
+from ciphermq.errors import CipherMQError, KeyRecordRolledBack
+
+_log = get_logger("client")
 
 
 async def with_current_key(
@@ -28,29 +29,38 @@ async def with_current_key(
     In that case, wait for a change that is under way, and fetch again. Raises `KeyRecordRolledBack`
     if the broker then still serves the replaced key.
     """
-    awaited = 0
+    waited_for = 0
     while True:
         found = await fetch()
         if found.owner != context.name:
             return found
-        if not (version := await in_thread(_replacing_version, context.identity, found)):
+        signed = GroupLog(context.identity)
+        if not (version := await in_thread(_replacing_version, signed, found)):
             return found
-        if version == awaited:
-            group_records.check_version(found, version)
-        awaited = version
+        if version == waited_for:
+            raise KeyRecordRolledBack(
+                f"this identity has replaced the key of the group {found.group!r} in version "
+                f"{version}, but the broker sent version {found.version}, which lacks that change: "
+                f"it was not used. Run `ciphermq groups renew {shell_words(found.group)}`"
+            )
+        waited_for = version
         # A client that has just connected resends the record by itself.
         await context.maintenance.started(context.timeouts.request)
-        async with GroupLog(context.identity).locked(context.timeouts.send):
-            pass
+        await signed.wait_for_new_key(found.group, context.timeouts.request)
 
 
-def _replacing_version(identity: Identity, found: VerifiedGroup) -> int:
-    """Return the version of the stored record if that is newer and has another key, or else 0."""
+def _replacing_version(signed: GroupLog, found: VerifiedGroup) -> int:
+    """Return the version of the stored record if it has replaced the key of `found`, or else 0."""
     try:
-        data = identity.groups.read(found.group)
-        own = None if data is None else grouprecord.parse(data).record
-    except (CipherMQError, OSError):
-        return 0  # the group's renewal reports the damage, and the trust file still applies
-    if own is None or own.version <= found.version or own.public_key == found.public_key:
+        own, state = signed.read(found.group)
+    except (CipherMQError, OSError) as error:
+        # A sender doesn't need the stored record, so only the trust file guards against a rollback.
+        _log.warning("a group's own record can't be read", group=found.group, reason=str(error))
         return 0
-    return own.version
+    if own is None or own.public_key == found.public_key:
+        return 0
+    # Another copy of the identity knows nothing of an unconfirmed removal, and may have renewed the
+    # previous record since. That record has a higher version, but still lists the removed member.
+    removed = {*state.removed} - {*own.clients} if state.new_key else set()
+    is_replaced = own.version > found.version or not removed.isdisjoint(found.clients)
+    return own.version if is_replaced else 0
