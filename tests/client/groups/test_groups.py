@@ -37,7 +37,6 @@ from ciphermq.protocol import grouprecord, ids
 from ciphermq.protocol.message import REPLY_HEADER, REQUEST_HEADER
 from ciphermq.protocol.suites import TAG_SIZE, Suite
 from ciphermq.protocol.topology import Binding, ExchangeSpec, ExchangeType
-from ciphermq.testing.processes import free_port
 from support.queues.broker import Broker
 from support.queues.deployment import Deployment
 from support.queues.engines import client_only
@@ -101,7 +100,7 @@ async def test_two_members_share_a_queue_and_one_is_killed(
         await asyncio.gather(*(shop.sender(GROUP).send(str(number)) for number in range(1, 20)))
         assert held is not None
         assert (held.sender, held.verified) == ("shop", True)
-        doomed._context.connection.url = f"cmq://127.0.0.1:{free_port()}"  # it never comes back
+        doomed._context.connection._opener = asyncio.Future  # so that it never connects again
         for session in list(broker.server.context.sessions):
             if session.client == "carol":
                 session.connection.abort()
