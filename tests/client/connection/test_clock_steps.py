@@ -6,8 +6,9 @@ import asyncio
 
 import pytest
 
-from ciphermq._common.limits import DAY
+from ciphermq._common.limits import DAY, MIB
 from ciphermq.client.connection import reconnect
+from ciphermq.client.receiving.opening.unseal import Unsealer
 from ciphermq.errors import ClockWrong, ConnectFailed
 from support.machine.passing_days import calendar
 
@@ -41,6 +42,43 @@ async def test_a_running_receiver_opens_a_message_from_before_a_step_backwards(
         calendar.set_clocks(clients=-10 * MINUTE, broker=-10 * MINUTE)
         first.ack()
         assert (await messages.next()).text == "second"
+
+
+@pytest.mark.parametrize("step", [-10, 10])
+async def test_a_clock_that_is_corrected_during_the_comparison_makes_no_dead_letter(
+    calendar, alice, bob, monkeypatch, step
+):
+    async def refuse():
+        calendar.set_clocks()
+        raise ConnectFailed("as when the CRL is not valid by the wrong clock")
+
+    calendar.wait(60 * MINUTE)
+    async with bob.receiver(prefetch=1, limit=2, timeout=5) as messages:
+        await alice.sender("bob").send("first")
+        first = await messages.next()
+        await alice.sender("bob").send("second", ttl=300)
+        monkeypatch.setattr(bob._context.connection, "_opener", refuse)
+        calendar.set_clocks(clients=step * MINUTE)
+        first.ack()
+        assert (await messages.next()).text == "second"
+
+
+async def test_a_clock_that_steps_back_during_a_large_payload_makes_no_dead_letter(
+    broker, calendar, alice, bob, monkeypatch
+):
+    open_chunk = Unsealer.open_chunk
+
+    def step_and_open(*arguments):
+        calendar.set_clocks(clients=-10 * MINUTE)
+        return open_chunk(*arguments)
+
+    calendar.wait(60 * MINUTE)
+    await alice.sender("bob").send(bytes(5 * MIB))
+    with monkeypatch.context() as patch, pytest.raises(ClockWrong):
+        patch.setattr(Unsealer, "open_chunk", step_and_open)
+        async with bob.receiver(timeout=2) as messages:
+            await messages.next()
+    await broker.reaches("bob", 1, 0)
 
 
 @pytest.mark.parametrize("can_reconnect", [True, False])

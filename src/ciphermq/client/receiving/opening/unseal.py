@@ -140,7 +140,11 @@ class Unsealer:
         Raises a `BatchError` when the chunk is faulty, `PreconditionFailed` when the message waits
         for another member of a group, and otherwise the errors of `open`.
         """
-        opened = await self._open_with_retries(delivery.with_chunk(sealed), queue, None)
+        try:
+            opened = await self._open_with_retries(delivery.with_chunk(sealed), queue, None)
+        except (BatchFromTheFuture, BatchExpired):
+            self._check_clock(delivery)
+            raise
         if isinstance(opened, Postponed):
             _requeue(delivery, opened)
             raise PreconditionFailed("this member lacks a key of the group")
@@ -210,8 +214,9 @@ class Unsealer:
                         await in_thread(keys.look_ahead, ref.key_id, postdated_ms)
             return await self._open_or_explain(delivery, queue, acceptance)
         except (BatchFromTheFuture, BatchExpired):
-            if not await self._context.connection.compare_clocks(self._context.timeouts.request):
-                raise
+            # Open the batch again even without a new reading. This machine's clock may be corrected
+            # during the wait, and `_check_clock` would then blame the batch for the earlier error.
+            await self._context.connection.compare_clocks(self._context.timeouts.request)
         except (RevocationListStale, ClockWrong):
             try:
                 newer = await self._context.crls.fetch()
