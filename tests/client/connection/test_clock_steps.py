@@ -9,6 +9,7 @@ import pytest
 from ciphermq._common.limits import DAY, MIB
 from ciphermq.client.connection import reconnect
 from ciphermq.client.receiving.opening.unseal import Unsealer
+from ciphermq.crypto.sealing.seal import ReceiverKey
 from ciphermq.errors import ClockWrong, ConnectFailed
 from support.machine.passing_days import calendar
 
@@ -59,6 +60,29 @@ async def test_a_clock_that_is_corrected_during_the_comparison_makes_no_dead_let
         await alice.sender("bob").send("second", ttl=300)
         monkeypatch.setattr(bob._context.connection, "_opener", refuse)
         calendar.set_clocks(clients=step * MINUTE)
+        first.ack()
+        assert (await messages.next()).text == "second"
+
+
+async def test_a_false_key_is_refused_although_the_batch_opens_only_at_the_second_attempt(
+    calendar, alice, bob, monkeypatch
+):
+    async def correct_the_clock(_limit):
+        calendar.set_clocks()
+
+    calendar.wait(60 * MINUTE)
+    (key,) = await alice._key_cache.keys(["bob"])
+    async with bob.receiver(prefetch=1, limit=2, timeout=5) as messages:
+        await alice.sender("bob").send("first")
+        first = await messages.next()
+        with monkeypatch.context() as patch:
+            false_key = ReceiverKey("bob", bytes(len(key.key_id)), key.suite, key.public_key)
+            cached = alice._key_cache._cache.get("bob")._replace(key=false_key)
+            patch.setattr(alice._key_cache, "_cached", lambda _: cached)
+            await alice.sender("bob").send("to a key that bob never had")
+        await alice.sender("bob").send("second")
+        monkeypatch.setattr(bob._context.connection, "compare_clocks", correct_the_clock)
+        calendar.set_clocks(clients=-10 * MINUTE)
         first.ack()
         assert (await messages.next()).text == "second"
 

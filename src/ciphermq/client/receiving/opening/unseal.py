@@ -197,13 +197,13 @@ class Unsealer:
     async def _open_with_retries(
         self, delivery: BrokerDelivery, queue: str, acceptance: Acceptance | None
     ) -> OpenedBatch | Postponed:
-        """Open the batch; try again if a newer key, CRL or clock reading is available.
+        """Open the batch; try again if a newer key, CRL or clock reading may help.
 
         `acceptance` is None for a chunk of a large payload. The caller checks instead that the
         chunk has the same sender as its message, which was accepted before.
         """
         try:
-            return await self._open(delivery, queue, acceptance)
+            return await self._open_with_fresh_dates(delivery, queue, acceptance)
         except KeyMissing:
             # Another process of this identity may have made a new key.
             keys = self._context.identity.keys
@@ -213,6 +213,13 @@ class Unsealer:
                     if ref.client == self._context.name:
                         await in_thread(keys.look_ahead, ref.key_id, postdated_ms)
             return await self._open_or_explain(delivery, queue, acceptance)
+
+    async def _open_with_fresh_dates(
+        self, delivery: BrokerDelivery, queue: str, acceptance: Acceptance | None
+    ) -> OpenedBatch | Postponed:
+        """Open the batch; try once more after comparing the clocks, or after fetching a CRL."""
+        try:
+            return await self._open(delivery, queue, acceptance)
         except (BatchFromTheFuture, BatchExpired):
             # Open the batch again even without a new reading. This machine's clock may be corrected
             # during the wait, and `_check_clock` would then blame the batch for the earlier error.
