@@ -21,6 +21,7 @@ from ciphermq.crypto.sealing.groups import open_keys
 from ciphermq.errors import (
     AlgorithmNotApproved,
     BadRequest,
+    IdentityError,
     KeyRecordMalformed,
     KeyRecordRevoked,
     KeyRecordRolledBack,
@@ -310,6 +311,19 @@ async def test_the_owner_seals_nothing_to_a_replaced_key_that_another_copy_has_r
         await alice.sender(GROUP).send("not for bob")
     await alice.groups.keep()
     await alice.sender(GROUP).send("to the new key")
+
+
+async def test_a_damaged_state_lets_the_owner_seal_nothing_to_a_replaced_key(
+    deployment: Deployment, broker: Broker, alice: Client, bob: Client
+) -> None:
+    await alice.groups.create(GROUP, ["bob"])
+    trust = alice.identity.trust.path.read_bytes()
+    with refusing(broker):
+        await alice.groups.remove(GROUP, "bob")
+    alice.identity.trust.path.write_bytes(trust)  # as after a kill
+    (deployment.identity("alice") / "groups" / "jobs.json").write_text("{")
+    with pytest.raises(IdentityError, match=r"jobs\.json"):
+        await alice.sender(GROUP).send("not for bob")
 
 
 async def test_a_sender_waits_only_for_the_change_of_its_own_group(

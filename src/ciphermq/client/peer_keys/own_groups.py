@@ -1,4 +1,4 @@
-"""Keeps a group's owner from fetching a key that one of its own unfinished changes has replaced.
+"""Keeps a group's owner from sealing to a key that one of its own unfinished changes has replaced.
 
 The owner stores each record before it sends it to the broker, see `group_log`. If a removal then
 fails, or the process is killed, the broker goes on serving the previous record, whose key the
@@ -15,8 +15,10 @@ from ciphermq._common.process.threads import in_thread
 from ciphermq._common.telemetry import get_logger
 from ciphermq.client.context import ClientContext
 from ciphermq.client.group_log import GroupLog
+from ciphermq.client.identity.identity import Identity
 from ciphermq.crypto.group_records import VerifiedGroup
 from ciphermq.errors import CipherMQError, KeyRecordRolledBack
+from ciphermq.protocol import grouprecord
 
 _log = get_logger("client")
 
@@ -34,8 +36,7 @@ async def with_current_key(
         found = await fetch()
         if found.owner != context.name:
             return found
-        signed = GroupLog(context.identity)
-        if not (version := await in_thread(_replacing_version, signed, found)):
+        if not (version := await in_thread(_replacing_version, context.identity, found)):
             return found
         if version == waited_for:
             raise KeyRecordRolledBack(
@@ -46,21 +47,24 @@ async def with_current_key(
         waited_for = version
         # A client that has just connected resends the record by itself.
         await context.maintenance.started(context.timeouts.request)
-        await signed.wait_for_new_key(found.group, context.timeouts.request)
+        await GroupLog(context.identity).wait_for_new_key(found.group, context.timeouts.request)
 
 
-def _replacing_version(signed: GroupLog, found: VerifiedGroup) -> int:
+def _replacing_version(identity: Identity, found: VerifiedGroup) -> int:
     """Return the version of the stored record if it has replaced the key of `found`, or else 0."""
     try:
-        own, state = signed.read(found.group)
+        data = identity.groups.read(found.group)
+        own = None if data is None else grouprecord.parse(data).record
     except (CipherMQError, OSError) as error:
         # A sender doesn't need the stored record, so only the trust file guards against a rollback.
         _log.warning("a group's own record can't be read", group=found.group, reason=str(error))
         return 0
     if own is None or own.public_key == found.public_key:
         return 0
+    if own.version > found.version:
+        return own.version
     # Another copy of the identity knows nothing of an unconfirmed removal, and may have renewed the
     # previous record since. That record has a higher version, but still lists the removed member.
+    _, state = GroupLog(identity).read(found.group)
     removed = {*state.removed} - {*own.clients} if state.new_key else set()
-    is_replaced = own.version > found.version or not removed.isdisjoint(found.clients)
-    return own.version if is_replaced else 0
+    return 0 if removed.isdisjoint(found.clients) else own.version
