@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import Any, ClassVar, Final
 
 import ciphermq
+from ciphermq.client.outbox import outcomes
 from ciphermq.errors import CipherMQError, NotFound
 from ciphermq.service.calls.shared_calls import SharedTransactionCaller
 from simulation.applications import Application
@@ -68,6 +69,10 @@ class Services(Feature):
     is_repaired = False
     """Whether billing's handler takes the poison orders."""
     _redriven: Sequence[int] = ()
+    _purged_in_absence = False
+    """Whether a purge has removed orders while billing's queue had no consumer. Billing may then
+    reject an order from its former connection, of which the broker can't make a dead letter.
+    """
 
     @classmethod
     def adjust(cls, plan: Plan, choices: random.Random) -> Plan:
@@ -96,7 +101,11 @@ class Services(Feature):
         if self.chance(0.5):
             try:
                 async with Application(self.world, BILLING).connected() as client:
-                    self.world.happened("purges orders", str(await client.purge(BILLING)))
+                    engine = self.world.broker.engine
+                    is_absent = engine is None or not engine.queue(BILLING).consumers
+                    count = await client.purge(BILLING)
+                    self.world.happened("purges orders", str(count))
+                    self._purged_in_absence = is_absent and count > 0
             except CipherMQError as error:
                 self.world.happened("can't purge", type(error).__name__)
 
@@ -120,6 +129,8 @@ class Services(Feature):
 
     async def _redrive(self, rejected: list[int]) -> None:
         """Repair the handler, and redrive all dead letters, of which an order may have several."""
+        if self._purged_in_absence:
+            await self._resend_rejected(rejected)
         self.is_repaired = True
         async with Application(self.world, BILLING).connected() as client:
             with suppress(NotFound):
@@ -130,6 +141,20 @@ class Services(Feature):
                 while "rejected" in self._states().values():
                     await asyncio.sleep(0.25)
         self._redriven = rejected
+
+    async def _resend_rejected(self, rejected: list[int]) -> None:
+        """Follow the runbook for lost dead letters: each rejected order becomes one again."""
+        identity = self.world.deployment.identity(SHOP)
+        message_ids = dict(self.shop.rows("SELECT number, message FROM orders"))
+        rows = list(outcomes.by_row([message_ids[number] for number in rejected]).items())
+        with ciphermq.Outbox(self.shop.file, identity=identity, receipts=True) as outbox:
+            count = outbox._store.write(outcomes.retry_rejected(rows, outbox._store.now_ms()))
+        self.world.happened("resends rejected orders", str(count))
+        with suppress(TimeoutError):
+            async with asyncio.timeout(_REDRIVE_TIMEOUT):
+                while self.shop.unfinished():
+                    await asyncio.sleep(0.25)
+        await asyncio.sleep(1)  # the broker hears of a rejection after the sender may have
 
     def finish(self) -> None:
         if self._redriven:
