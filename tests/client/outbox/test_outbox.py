@@ -11,6 +11,7 @@ import time
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from msgspec.structs import replace
@@ -23,6 +24,7 @@ from ciphermq.client.outbox.relay.active_relay import ActiveRelay
 from ciphermq.client.outbox.relay.relay_operations import OutboxTables, SealedRow
 from ciphermq.client.sending.publisher import OrderedPublisher
 from ciphermq.errors import (
+    AfterRefusal,
     BatchExpired,
     BatchTooLarge,
     ConnectionLost,
@@ -34,6 +36,7 @@ from ciphermq.errors import (
     WaitTimeout,
 )
 from ciphermq.protocol.message import OutgoingMessage
+from ciphermq.server.sessions.publishing import PublishHandler
 from support.machine.lossy_proxy import LossyProxy
 from support.queues.broker import Broker
 from support.queues.deployment import Deployment
@@ -521,6 +524,42 @@ async def test_a_relay_that_is_closed_does_not_wait_for_what_is_refused(
         async with alice.relay(outbox):
             await broker.until(lambda broker: broker.counter("publishes_returned") > 0)
         assert outbox.promised == 3
+
+
+async def test_no_batch_overtakes_a_refused_one_that_a_closing_relay_has_abandoned(
+    broker: Broker, bob: Client, join: Join, path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    answer, unanswered = PublishHandler._return, []
+
+    def answer_only_the_first(self: PublishHandler, seq: int, error: Any, header: Any) -> None:
+        if isinstance(error, AfterRefusal):
+            unanswered.append(self)
+        else:
+            answer(self, seq, error, header)
+
+    async def cut_while_closing() -> None:
+        await until_async(lambda: abandoned.called)
+        await bob.purge("small")
+        unanswered[0]._connection.abort()
+
+    alice = await join("alice")
+    await bob.declare_queue("small", max_messages=2)
+    await alice.sender("bob", queue="small").send(b"fills half of the queue")
+    abandoned = Mock(wraps=OrderedPublisher.abandon)
+    with Outbox(path) as outbox:
+        outbox.add_many([b"1", b"2"], to="bob", queue="small")
+        outbox.add(b"3", to="bob", queue="small", ttl=600)
+        with monkeypatch.context() as patch:
+            patch.setattr(PublishHandler, "_return", answer_only_the_first)
+            patch.setattr(OrderedPublisher, "abandon", lambda *arguments: abandoned(*arguments))
+            async with alice.relay(outbox) as relay:
+                await until_async(lambda: unanswered and relay.refusal is not None)
+                cutting = asyncio.create_task(cut_while_closing())
+            await cutting
+        await bob.update_queue("small", max_messages=3)
+        await alice.drain(outbox)
+    async with bob.receiver("small", limit=3, timeout=10) as receiver:
+        assert [message.payload async for message in receiver] == [b"1", b"2", b"3"]
 
 
 async def test_sealed_batches_are_relayed_by_who_sealed_them(
