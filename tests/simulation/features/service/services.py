@@ -102,7 +102,8 @@ class Services(Feature):
             try:
                 async with Application(self.world, BILLING).connected() as client:
                     engine = self.world.broker.engine
-                    is_absent = engine is None or not engine.queue(BILLING).consumers
+                    info = None if engine is None else engine.queue(BILLING)
+                    is_absent = info is None or not info.consumers
                     count = await client.purge(BILLING)
                     self.world.happened("purges orders", str(count))
                     self._purged_in_absence = is_absent and count > 0
