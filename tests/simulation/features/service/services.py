@@ -69,9 +69,9 @@ class Services(Feature):
     is_repaired = False
     """Whether billing's handler takes the poison orders."""
     _redriven: Sequence[int] = ()
-    _purged_in_absence = False
-    """Whether a purge has removed orders while billing's queue had no consumer. Billing may then
-    reject an order from its former connection, of which the broker can't make a dead letter.
+    _purged_in_absence = 0
+    """The last order before a purge of billing's queue, if that queue had no consumer. Billing may
+    then reject an order from its former connection, of which the broker can't make a dead letter.
     """
 
     @classmethod
@@ -106,7 +106,7 @@ class Services(Feature):
                     is_absent = info is None or not info.consumers
                     count = await client.purge(BILLING)
                     self.world.happened("purges orders", str(count))
-                    self._purged_in_absence = is_absent and count > 0
+                    self._purged_in_absence = self.shop.placed if is_absent and count else 0
             except CipherMQError as error:
                 self.world.happened("can't purge", type(error).__name__)
 
@@ -130,8 +130,8 @@ class Services(Feature):
 
     async def _redrive(self, rejected: list[int]) -> None:
         """Repair the handler, and redrive all dead letters, of which an order may have several."""
-        if self._purged_in_absence:
-            await self._resend_rejected(rejected)
+        if purged := [number for number in rejected if number <= self._purged_in_absence]:
+            await self._resend_rejected(purged)
         self.is_repaired = True
         async with Application(self.world, BILLING).connected() as client:
             with suppress(NotFound):
@@ -237,7 +237,7 @@ class ServiceProgram(Application):
 
 
 class Shop(ServiceProgram):
-    _placed = 0
+    placed = 0
 
     def define(self, service: ciphermq.Service) -> None:
         @service.handler(senders=BILLING, batch=self.batch)
@@ -245,9 +245,9 @@ class Shop(ServiceProgram):
             db.execute("INSERT INTO effects VALUES (?)", [order.number])
 
     async def beside(self, service: ciphermq.Service) -> None:
-        while self.world.busy and self._placed < self.world.plan.messages:
-            self._placed += 1
-            order = Order(self._placed, is_poison=self.choices.random() < 0.1)
+        while self.world.busy and self.placed < self.world.plan.messages:
+            self.placed += 1
+            order = Order(self.placed, is_poison=self.choices.random() < 0.1)
             if order.is_poison:
                 self.world.ledger.record(Books).poison.add(order.number)
             with closing(sqlite3.connect(self.file)) as db:
