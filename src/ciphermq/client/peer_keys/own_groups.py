@@ -56,15 +56,18 @@ def _replacing_version(identity: Identity, found: VerifiedGroup) -> int:
         data = identity.groups.read(found.group)
         own = None if data is None else grouprecord.parse(data).record
     except (CipherMQError, OSError) as error:
-        # A sender doesn't need the stored record, so only the trust file guards against a rollback.
+        # Nothing shows an unfinished change, so the send goes on, as on a copy without the record.
         _log.warning("a group's own record can't be read", group=found.group, reason=str(error))
         return 0
     if own is None or own.public_key == found.public_key:
         return 0
     if own.version > found.version:
         return own.version
+    if {*found.clients} <= {*own.clients}:
+        return 0
     # Another copy of the identity knows nothing of an unconfirmed removal, and may have renewed the
     # previous record since. That record has a higher version, but still lists the removed member.
+    # Only the state tells that from a new member, so a damaged state must fail the send.
     _, state = GroupLog(identity).read(found.group)
     removed = {*state.removed} - {*own.clients} if state.new_key else set()
     return 0 if removed.isdisjoint(found.clients) else own.version
