@@ -102,6 +102,9 @@ class BulkSend:
             raise self._error
         return self._confirmed
 
+    def _has_failed(self) -> bool:
+        return self._error is not None
+
     async def _wait_confirmed(self) -> None:
         while self._unconfirmed:
             self._batch_done.clear()
@@ -110,13 +113,15 @@ class BulkSend:
     async def _send(self, body: Body) -> None:
         """Encrypt and send one batch, once the limit on unconfirmed batches allows it."""
         async with self._stream.reserve():
-            if self._error is not None:
+            if self._has_failed():
                 return
             keys = await self._sealer.keys(self._route.to, self._timeout)
             now = now_ms()
             expires_ms = expiry_ms(now, self._ttl)
             due = due_ms(now, self._delay, self._at, expires_ms)
             sealed = await self._sealer.seal_next(body, self._route, keys, expires_ms, due)
+            if self._has_failed():
+                return  # an earlier batch has failed while this one was being sealed
             self._numbered = sealed.numbered
             self._sent += 1
             self._unconfirmed_messages += body.count
@@ -140,6 +145,12 @@ class BulkSend:
         self._batch_done.set()
         if error is not None:
             self._error = self._error or error
+            # The publisher would go on retrying the later batches. If the broker then stored one,
+            # it would leave a gap, and `progress` would no longer tell the caller where to resume.
+            for later in sorted(
+                (each for each in self._unconfirmed if each > number), reverse=True
+            ):
+                self._publisher.abandon(self._unconfirmed[later], error)
             return
         confirmed()
         self._confirmed += count

@@ -1,0 +1,58 @@
+"""A failed `send_many` has stored its first messages, and none behind a gap."""
+
+from __future__ import annotations
+
+import pytest
+
+from ciphermq.errors import QueueFull, Unroutable
+from ciphermq.server.sessions.publishing import PublishHandler
+
+MESSAGES = [b"%03d" % number + bytes(900) for number in range(8)]
+
+
+async def test_no_batch_is_stored_behind_one_that_the_broker_has_refused(alice, bob, monkeypatch):
+    check = PublishHandler._check
+    publishes = []
+
+    def refuse_the_third(self, sealed):
+        publishes.append(sealed)
+        if len(publishes) == 3:
+            raise Unroutable("the queue is missing for a moment")
+        return check(self, sealed)
+
+    monkeypatch.setattr(PublishHandler, "_check", refuse_the_third)
+    progress = []
+    sender = alice.sender("bob", batch_bytes=1024, window=8)
+    with pytest.raises(Unroutable):
+        await sender.send_many(MESSAGES, progress=progress.append)
+    await sender.send_many(MESSAGES[progress[-1] :])
+    async with bob.receiver(limit=len(MESSAGES), timeout=10) as receiver:
+        assert [message.payload async for message in receiver] == MESSAGES
+
+
+async def test_no_batch_is_stored_behind_one_that_a_full_queue_has_held_too_long(
+    alice, bob, monkeypatch
+):
+    check, publisher = PublishHandler._check, alice._publisher
+    is_full = True
+
+    def refuse_while_full(self, sealed):
+        nonlocal is_full
+        if is_full and len(publisher._waiting) > 1:
+            # The first batch's time runs out, and the queue has room a moment later.
+            is_full = False
+            publisher.abandon(next(iter(publisher._waiting)), QueueFull("for too long"))
+            raise QueueFull("for the last time")
+        if is_full:
+            raise QueueFull("for now")
+        return check(self, sealed)
+
+    monkeypatch.setattr(PublishHandler, "_check", refuse_while_full)
+    progress = []
+    sender = alice.sender("bob", batch_bytes=1024, window=8)
+    with pytest.raises(QueueFull):
+        await sender.send_many(MESSAGES, progress=progress.append)
+    await sender.send(b"the first in the queue")
+    async with bob.receiver(limit=1, timeout=10) as receiver:
+        assert [message.text async for message in receiver] == ["the first in the queue"]
+    assert progress == []
