@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+import asyncio
+from contextlib import nullcontext
+
 import pytest
 
-from ciphermq.errors import QueueFull, Unroutable
+from ciphermq.errors import QueueFull, Unroutable, WaitTimeout
 from ciphermq.server.sessions.publishing import PublishHandler
+from support.waiting import until_async
 
 MESSAGES = [b"%03d" % number + bytes(900) for number in range(8)]
 
@@ -56,3 +60,40 @@ async def test_no_batch_is_stored_behind_one_that_a_full_queue_has_held_too_long
     async with bob.receiver(limit=1, timeout=10) as receiver:
         assert [message.text async for message in receiver] == ["the first in the queue"]
     assert progress == []
+
+
+class HeldPublisher:
+    """Keeps each batch's callback, so that a test can answer the batches in any order."""
+
+    sending = nullcontext
+
+    def __init__(self):
+        self.answers = []
+
+    def send(self, stream, sealed, on_done, **_):
+        self.answers.append(on_done)
+        return on_done
+
+    def abandon(self, on_done, error):
+        on_done(error)
+
+
+@pytest.mark.parametrize(
+    ("answers", "raised", "counted"),
+    [
+        ({1: Unroutable("no"), 0: WaitTimeout("maybe")}, WaitTimeout, []),
+        ({0: None, 2: None, 1: Unroutable("no")}, Unroutable, [1]),
+    ],
+)
+async def test_the_earliest_failed_batch_decides_the_error_and_the_progress(
+    alice, bob, monkeypatch, answers, raised, counted
+):
+    sender, publisher, progress = alice.sender("bob", batch_bytes=1024), HeldPublisher(), []
+    monkeypatch.setattr(sender, "_publisher", publisher)
+    sending = asyncio.create_task(sender.send_many(MESSAGES[:4], progress=progress.append))
+    await until_async(lambda: len(publisher.answers) >= 3)
+    for position, error in answers.items():
+        publisher.answers[position](error)
+    with pytest.raises(raised):
+        await sending
+    assert progress == counted

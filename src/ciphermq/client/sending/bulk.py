@@ -77,7 +77,15 @@ class BulkSend:
         self._sent = 0
         self._numbered = False
         self._batch_done = asyncio.Event()
+        self._counted = 0
+        """The position of the last batch that `_confirmed` includes."""
+        self._uncounted: dict[int, int] = {}
+        """The sizes of confirmed batches that have overtaken an unconfirmed one, by position. A
+        cluster can refuse a batch after it has passed later ones on to RabbitMQ.
+        """
         self._error: BaseException | None = None
+        self._failed = 0
+        """The position of the earliest batch that has failed, whose error `_error` is."""
 
     async def send(self, chunks: AsyncIterable[Chunk]) -> int:
         """Send what comes in `chunks`; see `Sender.send_many`."""
@@ -144,7 +152,10 @@ class BulkSend:
         self._unconfirmed_messages -= count
         self._batch_done.set()
         if error is not None:
-            self._error = self._error or error
+            # A refusal comes at once, while an earlier batch may still wait for the disk. If that
+            # batch fails too, only its own error says whether it may be stored.
+            if self._error is None or number < self._failed:
+                self._error, self._failed = error, number
             # The publisher would go on retrying the later batches. If the broker then stored one,
             # it would leave a gap, and `progress` would no longer tell the caller where to resume.
             for later in sorted(
@@ -153,9 +164,12 @@ class BulkSend:
                 self._publisher.abandon(self._unconfirmed[later], error)
             return
         confirmed()
-        self._confirmed += count
-        if self._progress is not None:
-            self._progress(self._confirmed)
+        self._uncounted[number] = count
+        while self._counted + 1 in self._uncounted:
+            self._counted += 1
+            self._confirmed += self._uncounted.pop(self._counted)
+            if self._progress is not None:
+                self._progress(self._confirmed)
 
     async def _bodies(self, chunks: AsyncIterable[Chunk]) -> AsyncGenerator[Body]:
         splitter = BatchSplitter(self._batch_bytes)

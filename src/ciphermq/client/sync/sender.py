@@ -223,8 +223,9 @@ class Sender:
         """Send many messages in order, and wait until the broker has them all on disk.
 
         This gives the most throughput, because the sender tracks only batches, not individual
-        messages. When a batch fails, the sender takes no more messages, waits for the batches in
-        flight, and raises the first error. Earlier batches stay stored.
+        messages. When a batch fails, the sender takes no more messages, gives up the later batches,
+        and raises the error of the earliest failed batch. Earlier batches stay stored, and a later
+        one that was already sent may be stored too.
 
         `messages` is read in the caller's thread, and `progress` is called in the client's own.
 
