@@ -1,4 +1,4 @@
-"""A failed `send_many` has stored its first messages, and none behind a gap."""
+"""After a failed batch, `send_many` neither retries the later batches nor counts them."""
 
 from __future__ import annotations
 

@@ -155,7 +155,8 @@ class Services(Feature):
             async with asyncio.timeout(_REDRIVE_TIMEOUT):
                 while self.shop.unfinished():
                     await asyncio.sleep(0.25)
-        await asyncio.sleep(1)  # the broker hears of a rejection after the sender may have
+        # The shop can have a rejection's receipt before the broker has made the dead letter.
+        await asyncio.sleep(1)
 
     def finish(self) -> None:
         if self._redriven:
