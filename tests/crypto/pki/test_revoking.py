@@ -9,7 +9,7 @@ import pytest
 from cryptography import x509
 from cryptography.hazmat.primitives import serialization
 
-from ciphermq.crypto.pki import keyfile, revoke
+from ciphermq.crypto.pki import keyfile, names, revoke
 from ciphermq.crypto.pki.authority import Authority
 from ciphermq.errors import AuthorityError, CertificateError, UsageError
 from support.security import odd_certificates as odd
@@ -152,7 +152,7 @@ def test_openssl_reads_the_crl_as_it_is_meant(authority: Authority) -> None:
     words = ["openssl", "crl", "-in", "crl.pem", "-noout", "-text", "-CAfile", "ca.crt"]
     done = subprocess.run(words, cwd=authority.path, capture_output=True, text=True, check=True)
     assert "verify OK" in done.stdout + done.stderr
-    assert f"{made.serial_number:040X}" in done.stdout
+    assert f"Serial Number: {names.format_serial(made.serial_number).upper()}\n" in done.stdout
     assert "Key Compromise" in done.stdout
 
 
