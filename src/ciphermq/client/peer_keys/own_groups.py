@@ -17,7 +17,7 @@ from ciphermq.client.context import ClientContext
 from ciphermq.client.group_log import GroupLog
 from ciphermq.client.identity.identity import Identity
 from ciphermq.crypto.group_records import VerifiedGroup
-from ciphermq.errors import CipherMQError, KeyRecordRolledBack
+from ciphermq.errors import CipherMQError, IdentityError, KeyRecordRolledBack
 from ciphermq.protocol import grouprecord
 
 _log = get_logger("client")
@@ -29,7 +29,8 @@ async def with_current_key(
     """Return the group's record from `fetch`, unless this identity has replaced that record's key.
 
     In that case, wait for a change that is under way, and fetch again. Raises `KeyRecordRolledBack`
-    if the broker then still serves the replaced key.
+    if the broker then still serves the replaced key, and `IdentityError` if an unreadable file
+    leaves that in doubt.
     """
     waited_for = 0
     while True:
@@ -56,8 +57,19 @@ def _replacing_version(identity: Identity, found: VerifiedGroup) -> int:
         data = identity.groups.read(found.group)
         own = None if data is None else grouprecord.parse(data).record
     except (CipherMQError, OSError) as error:
-        # Nothing shows an unfinished change, so the send goes on, as on a copy without the record.
-        _log.warning("a group's own record can't be read", group=found.group, reason=str(error))
+        if GroupLog(identity).may_have_unconfirmed_key(found.group):
+            raise IdentityError(
+                f"nothing can be sent to the group {found.group!r}, because this identity may have "
+                f"replaced its key, and the stored record can't be read: {error}"
+            ) from error
+        # The broker has confirmed every new key, so the send goes on, as on a copy without the
+        # record.
+        _log.warning(
+            "the stored record of a group can't be read: the group can't be changed or renewed "
+            "here until the file is repaired",
+            group=found.group,
+            reason=str(error),
+        )
         return 0
     if own is None or own.public_key == found.public_key:
         return 0
