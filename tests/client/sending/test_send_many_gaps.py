@@ -97,3 +97,18 @@ async def test_the_earliest_failed_batch_decides_the_error_and_the_progress(
     with pytest.raises(raised):
         await sending
     assert progress == counted
+
+
+async def test_a_progress_callback_that_raises_leaves_no_batch_uncounted(alice, bob, monkeypatch):
+    def progress(count):
+        raise BrokenPipeError
+
+    sender, publisher = alice.sender("bob", batch_bytes=1024), HeldPublisher()
+    monkeypatch.setattr(sender, "_publisher", publisher)
+    sending = asyncio.create_task(sender.send_many(MESSAGES[:3], ttl=600, progress=progress))
+    await until_async(lambda: len(publisher.answers) == 3)
+    publisher.answers[2](None)
+    publisher.answers[1](None)
+    with pytest.raises(BrokenPipeError):
+        publisher.answers[0](None)
+    assert await sending == 3

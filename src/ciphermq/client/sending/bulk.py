@@ -168,8 +168,9 @@ class BulkSend:
         while self._counted + 1 in self._uncounted:
             self._counted += 1
             self._confirmed += self._uncounted.pop(self._counted)
-            if self._progress is not None:
-                self._progress(self._confirmed)
+        # The application's callback may raise, so we call it only once the count is complete.
+        if self._progress is not None and number <= self._counted:
+            self._progress(self._confirmed)
 
     async def _bodies(self, chunks: AsyncIterable[Chunk]) -> AsyncGenerator[Body]:
         splitter = BatchSplitter(self._batch_bytes)
