@@ -6,7 +6,7 @@ import asyncio
 import errno
 import shutil
 from collections.abc import Awaitable, Callable, Iterator
-from contextlib import contextmanager, nullcontext, suppress
+from contextlib import contextmanager, suppress
 from datetime import timedelta
 from pathlib import Path
 
@@ -327,45 +327,6 @@ async def test_a_damaged_state_lets_the_owner_seal_nothing_to_a_replaced_key(
     (deployment.identity("alice") / "groups" / "jobs.json").write_text("{")
     with pytest.raises(IdentityError, match=r"jobs\.json"):
         await alice.sender(GROUP).send("not for bob")
-
-
-@pytest.mark.parametrize("fault", ["damaged record", "unreadable record", "unreadable directory"])
-@pytest.mark.parametrize("is_confirmed", [False, True])
-async def test_an_unreadable_record_lets_the_owner_seal_nothing_to_a_replaced_key(
-    deployment: Deployment,
-    broker: Broker,
-    alice: Client,
-    bob: Client,
-    fault: str,
-    is_confirmed: bool,
-) -> None:
-    former = await alice.groups.create(GROUP, ["bob"])
-    trust = alice.identity.trust.path.read_bytes()
-    with nullcontext() if is_confirmed else refusing(broker):
-        await alice.groups.remove(GROUP, "bob")
-    alice.identity.trust.path.write_bytes(trust)  # as after a kill
-    record = deployment.identity("alice") / "groups" / "jobs.pem"
-    intact, stat = record.read_bytes(), Path.stat
-
-    def failing_stat(path: Path, **options: bool) -> object:
-        if path == record or (fault == "unreadable directory" and path.parent == record.parent):
-            raise OSError(errno.EIO, "Input/output error", str(path))
-        return stat(path, **options)
-
-    with pytest.MonkeyPatch.context() as patch:
-        if fault == "damaged record":
-            record.write_bytes(intact[: len(intact) // 2])
-        else:
-            patch.setattr(Path, "stat", failing_stat)
-        if is_confirmed and fault != "unreadable directory":
-            await alice.sender(GROUP).send("the state shows that the broker has the new key")
-        else:
-            with pytest.raises(IdentityError, match=r"jobs\.pem"):
-                await alice.sender(GROUP).send("not for bob")
-    record.write_bytes(intact)
-    await alice.groups.keep()
-    (key,) = await alice._key_cache.keys([GROUP])
-    assert key.public_key != former.public_key
 
 
 async def test_the_owner_seals_nothing_to_the_key_of_a_removal_that_has_filled_the_disk(

@@ -48,7 +48,7 @@ class GroupFiles:
 
     def read(self, group: str) -> bytes | None:
         """Return the newest record of `group`, or None when there is none here."""
-        path = self._path(group)
+        path = self.path(group)
         return _newer(self._read(path), self._in_mount(path.name))
 
     def _in_mount(self, name: str) -> bytes | None:
@@ -73,7 +73,7 @@ class GroupFiles:
 
     def texts(self) -> dict[str, bytes]:
         """Return the newest record of each group as the text of its file, by that file's name."""
-        records = {self._path(group).name: self.read(group) for group in self.names()}
+        records = {self.path(group).name: self.read(group) for group in self.names()}
         return {name: armour(_GROUP_LABEL, data) for name, data in records.items() if data}
 
     def own_keys(self) -> set[bytes]:
@@ -90,11 +90,11 @@ class GroupFiles:
         """Store the newest record of `group`."""
         with disk.writing(self._directory):
             disk.make_private_directory(self._directory)
-            disk.write_file(self._path(group), armour(_GROUP_LABEL, record), replace=True)
+            disk.write_file(self.path(group), armour(_GROUP_LABEL, record), replace=True)
 
     def remove(self, group: str) -> None:
         """Remove the record of `group`. No error when there is none."""
-        path = self._path(group)
+        path = self.path(group)
         with disk.writing(self._directory):
             # A record in the identity's read-only mount can't be deleted, and would bring the group
             # back. So we store a copy of the last record as a marker that the group was removed.
@@ -104,7 +104,8 @@ class GroupFiles:
                 disk.write_file(path.with_suffix(_REMOVED_SUFFIX), text, replace=True)
             path.unlink(missing_ok=True)
 
-    def _path(self, group: str) -> Path:
+    def path(self, group: str) -> Path:
+        """Return the file in which `write` stores the record of `group`."""
         return self._directory / f"{group.partition('/')[2]}{GROUP_SUFFIX}"
 
 

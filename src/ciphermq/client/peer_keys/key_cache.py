@@ -24,7 +24,7 @@ from ciphermq.crypto.group_records import VerifiedGroup
 from ciphermq.crypto.key_records import VerifiedRecord
 from ciphermq.crypto.pki.crl import RevocationList
 from ciphermq.crypto.sealing.seal import ReceiverKey
-from ciphermq.errors import KeyRecordRevoked
+from ciphermq.errors import IdentityError, KeyRecordRevoked
 from ciphermq.protocol import ids
 
 GROUP_KEY_LIFETIME: Final = 30.0  # limit
@@ -138,16 +138,7 @@ class KeyCache:
         crls = self._context.identity.verifier.revocation_lists
         if ids.group_owner(client) is not None:
             until_ms = min(until_ms, now_ms() + round(GROUP_KEY_LIFETIME * 1000))
-            revoked_ms = group_records.latest_revocation_ms(crls)
-            fetch = partial(
-                group_record,
-                self._context,
-                client,
-                retry=False,
-                awaited=True,
-                revoked_ms=revoked_ms,
-                copies=self._group_copies,
-            )
+            fetch = partial(self._group_record, client, crls)
             group = await own_groups.with_current_key(self._context, fetch)
             self._warn(client, group.version, group_records.warning(group, now_ms()))
             exposed = any(not crl.serials.isdisjoint(group.certificates) for crl in crls)
@@ -158,6 +149,16 @@ class KeyCache:
         self._warn(client, record.version, key_records.warning(record, now_ms()))
         key = ReceiverKey(client, record.key_id, record.suite, record.public_key)
         return _VerifiedKey(key, min(record.not_after_ms, until_ms), record, crls)
+
+    async def _group_record(self, group: str, crls: tuple[RevocationList, ...]) -> VerifiedGroup:
+        return await group_record(
+            self._context,
+            group,
+            retry=False,
+            awaited=True,
+            revoked_ms=group_records.latest_revocation_ms(crls),
+            copies=self._group_copies,
+        )
 
     def _warn(self, name: str, version: int, warning: str | None) -> None:
         if warning and self._warned.get(name) != version:
@@ -181,5 +182,13 @@ class KeyCache:
         cached = self._cached(name)
         if cached is not None and client in cached.members and now_ms() <= cached.expires_ms:
             return True
-        fetch = partial(self._cache.fetch, name)
-        return client in (await while_unavailable(fetch, self._context.timeouts.send)).members
+        limit = self._context.timeouts.send
+        try:
+            members = (await while_unavailable(partial(self._cache.fetch, name), limit)).members
+        except IdentityError:
+            # An owner that can't read its own record must not seal to the group. This check seals
+            # nothing, and its failure would discard a member's valid receipt or reply.
+            crls = self._context.identity.verifier.revocation_lists
+            fetch = partial(self._group_record, name, crls)
+            members = (await while_unavailable(fetch, limit)).clients
+        return client in members

@@ -52,27 +52,19 @@ async def with_current_key(
 
 
 def _replacing_version(identity: Identity, found: VerifiedGroup) -> int:
-    """Return the version of the stored record if it has replaced the key of `found`, or else 0."""
+    """Return the version in which this identity has replaced the key of `found`, or else 0."""
     try:
         data = identity.groups.read(found.group)
         own = None if data is None else grouprecord.parse(data).record
     except (CipherMQError, OSError) as error:
-        if GroupLog(identity).may_have_unconfirmed_key(found.group):
-            raise IdentityError(
-                f"nothing can be sent to the group {found.group!r}, because this identity may have "
-                f"replaced its key, and the stored record can't be read: {error}"
-            ) from error
-        # The broker has confirmed every new key, so the send goes on, as on a copy without the
-        # record.
-        _log.warning(
-            "the stored record of a group can't be read: the group can't be changed or renewed "
-            "here until the file is repaired",
-            group=found.group,
-            reason=str(error),
-        )
+        _require_confirmed_key(identity, found.group, error)
         return 0
     if own is None or own.public_key == found.public_key:
-        return 0
+        # The record with the new key may be lost, but the state still shows an unfinished removal.
+        state = GroupLog(identity).readable_state(found.group)
+        if state is None or not state.has_new_key_after(found.version):
+            return 0
+        return 0 if {*state.removed}.isdisjoint(found.clients) else state.signed
     if own.version > found.version:
         return own.version
     if {*found.clients} <= {*own.clients}:
@@ -83,3 +75,23 @@ def _replacing_version(identity: Identity, found: VerifiedGroup) -> int:
     _, state = GroupLog(identity).read(found.group)
     removed = {*state.removed} - {*own.clients} if state.new_key else set()
     return 0 if removed.isdisjoint(found.clients) else own.version
+
+
+def _require_confirmed_key(identity: Identity, group: str, error: Exception) -> None:
+    """Raise unless the group's state shows that the broker has confirmed each new key.
+
+    `error` says why the group's stored record can't be read.
+    """
+    path = identity.groups.path(group)
+    state = GroupLog(identity).readable_state(group)
+    if state is None or state.new_key:
+        raise IdentityError(
+            f"nothing can be sent to the group {group!r}, because this identity may have replaced "
+            f"the group's key, and its record {path} can't be read: {error}"
+        ) from error
+    _log.warning(
+        "the stored record of a group can't be read: the group can't be changed or renewed here "
+        "until the file is repaired",
+        path=str(path),
+        reason=str(error),
+    )
