@@ -3,13 +3,18 @@
 from __future__ import annotations
 
 import errno
+import shutil
 from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
 
+from ciphermq import connect
+from ciphermq.client.group_log import GroupLog
 from ciphermq.errors import IdentityError, KeyRecordRolledBack, Unavailable
+from support.queues.deployment import now_ms
 from support.queues.retries import without_retries
+from support.waiting import until_async
 
 pytestmark = pytest.mark.extended
 
@@ -50,13 +55,7 @@ async def directory(deployment, alice, bob):
     return deployment.identity("alice") / "groups"
 
 
-@pytest.fixture
-def backup(directory):
-    return (directory / "jobs.pem").read_bytes()
-
-
-@pytest.fixture
-async def unfinished_removal(broker, alice, backup):
+async def remove_bob_in_vain(broker, alice, *, is_killed=True):
     async def put_group(*_):
         raise Unavailable("says the broker")
 
@@ -65,7 +64,14 @@ async def unfinished_removal(broker, alice, backup):
         without_retries(patch)
         patch.setattr(broker.server.context.keys, "put_group", put_group)
         await alice.groups.remove(GROUP, "bob")
-    alice.identity.trust.path.write_bytes(trust)  # as after a kill
+    if is_killed:
+        # A kill leaves the signed record on the disk, but not its version in the trust file.
+        alice.identity.trust.path.write_bytes(trust)
+
+
+@pytest.fixture
+async def unfinished_removal(broker, alice, directory):
+    await remove_bob_in_vain(broker, alice)
 
 
 @pytest.mark.parametrize(
@@ -80,21 +86,51 @@ async def test_a_send_fails_after_an_unfinished_removal(
     await alice.sender(GROUP).send("to the new key")
 
 
-@pytest.mark.parametrize("repair", ["delete", "restore"])
-async def test_repairing_the_record_does_not_undo_an_unfinished_removal(
-    alice, bob, directory, backup, unfinished_removal, repair
+@pytest.mark.parametrize("is_killed", [False, True])
+@pytest.mark.parametrize("is_renewed_elsewhere", [False, True])
+@pytest.mark.parametrize("backup", [None, "of the same key", "of an earlier key"])
+async def test_a_lost_record_does_not_undo_an_unfinished_removal(
+    deployment, broker, alice, join, directory, tmp_path, backup, is_renewed_elsewhere, is_killed
 ):
-    former = await bob.groups.show(GROUP)
-    if repair == "delete":
-        (directory / "jobs.pem").unlink()
+    for name in ("carol", "dave"):
+        deployment.add(name)
+        await (await join(name)).register_key()
+    record = directory / "jobs.pem"
+    await alice.groups.add(GROUP, "carol", "dave")
+    backups = {"of an earlier key": record.read_bytes()}
+    former = await alice.groups.remove(GROUP, "carol")
+    backups["of the same key"] = record.read_bytes()
+    copy = shutil.copytree(deployment.identity("alice"), tmp_path / "copy")
+    await remove_bob_in_vain(broker, alice, is_killed=is_killed)
+    signed = GroupLog(alice.identity).read(GROUP)[1].signed
+    if backup is None:
+        record.unlink()
     else:
-        (directory / "jobs.pem").write_bytes(backup)
+        record.write_bytes(backups[backup])
+    if is_renewed_elsewhere:
+        await until_async(lambda: now_ms() > signed)
+        async with connect(broker.url, identity=copy) as other:
+            assert (await other.groups.renew(GROUP)).version > signed
     with pytest.raises(KeyRecordRolledBack):
         await alice.sender(GROUP).send("not for bob")
     renewed = await alice.groups.renew(GROUP)
-    assert renewed.clients == ("alice",)
+    assert renewed.clients == ("alice", "dave")
     assert renewed.public_key != former.public_key
+    assert (await alice.groups.renew(GROUP)).public_key == renewed.public_key
     await alice.sender(GROUP).send("to the new key")
+
+
+async def test_an_unfinished_removal_does_not_apply_to_a_later_group_of_the_same_name(
+    deployment, broker, alice, directory, tmp_path
+):
+    copy = shutil.copytree(deployment.identity("alice"), tmp_path / "copy")
+    shutil.rmtree(copy / "groups")
+    await remove_bob_in_vain(broker, alice)
+    await alice.groups.delete(GROUP)
+    async with connect(broker.url, identity=copy) as other:
+        await other.groups.create(GROUP, ["bob"])
+    await alice.sender(GROUP).send("for bob")
+    assert (await alice.groups.renew(GROUP)).clients == ("alice", "bob")
 
 
 @pytest.mark.parametrize("fault", ["cut", "lines missing", "wrong modes", "read error"])
@@ -113,3 +149,10 @@ async def test_only_members_receipts_and_replies_count_during_read_errors(alice,
         assert not await alice._key_cache.speaks_for("carol", GROUP)
         with pytest.raises(IdentityError):
             await alice.sender(GROUP).send("the check has cached no key")
+
+
+async def test_a_removed_members_receipts_and_replies_do_not_count_while_the_record_is_damaged(
+    alice, directory, unfinished_removal
+):
+    with unreadable(directory, "cut"):
+        assert not await alice._key_cache.speaks_for("bob", GROUP)

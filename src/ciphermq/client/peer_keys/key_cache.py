@@ -190,5 +190,6 @@ class KeyCache:
             # nothing, and its failure would discard a member's valid receipt or reply.
             crls = self._context.identity.verifier.revocation_lists
             fetch = partial(self._group_record, name, crls)
-            members = (await while_unavailable(fetch, limit)).clients
+            found = await while_unavailable(fetch, limit)
+            members = await in_thread(own_groups.remaining_members, self._context.identity, found)
         return client in members

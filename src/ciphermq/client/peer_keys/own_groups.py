@@ -51,6 +51,14 @@ async def with_current_key(
         await GroupLog(context.identity).wait_for_new_key(found.group, context.timeouts.request)
 
 
+def remaining_members(identity: Identity, found: VerifiedGroup) -> tuple[str, ...]:
+    """Return the members of `found`, without those that an unfinished change has removed."""
+    is_own = found.owner == identity.name
+    state = GroupLog(identity).readable_state(found.group) if is_own else None
+    removed = {*state.removed} if state is not None and state.new_key else set()
+    return tuple(client for client in found.clients if client not in removed)
+
+
 def _replacing_version(identity: Identity, found: VerifiedGroup) -> int:
     """Return the version in which this identity has replaced the key of `found`, or else 0."""
     try:
@@ -59,12 +67,11 @@ def _replacing_version(identity: Identity, found: VerifiedGroup) -> int:
     except (CipherMQError, OSError) as error:
         _require_confirmed_key(identity, found.group, error)
         return 0
+    state = GroupLog(identity).readable_state(found.group)
+    if state and state.is_new_key_lost(own) and not {*state.removed}.isdisjoint(found.clients):
+        return state.signed
     if own is None or own.public_key == found.public_key:
-        # The record with the new key may be lost, but the state still shows an unfinished removal.
-        state = GroupLog(identity).readable_state(found.group)
-        if state is None or not state.has_new_key_after(found.version):
-            return 0
-        return 0 if {*state.removed}.isdisjoint(found.clients) else state.signed
+        return 0
     if own.version > found.version:
         return own.version
     if {*found.clients} <= {*own.clients}:
