@@ -526,6 +526,28 @@ async def test_diverged_records_of_two_machines_are_merged(
         assert (last.public_key in keys_of(client, last, *signed)) == (client.name in members)
 
 
+@pytest.mark.parametrize("is_removed_here_too", [False, True])
+async def test_a_member_that_another_machine_has_removed_and_added_again_stays(
+    deployment, broker, alice, bob, carol, tmp_path, is_removed_here_too
+) -> None:
+    await alice.groups.create(GROUP, ["bob", "carol"])
+    copy = shutil.copytree(deployment.identity("alice"), tmp_path / "other machine")
+    async with connect(broker.url, identity=copy) as twin:
+        with refusing(broker) as kept:
+            await alice.groups.remove(GROUP, "carol")
+        await until_async(lambda: now_ms() > kept[0].version)
+        await twin.groups.remove(GROUP, "bob")
+        with refusing(broker):
+            await (
+                alice.groups.remove(GROUP, "bob")
+                if is_removed_here_too
+                else alice.groups.renew(GROUP)
+            )
+        await twin.groups.add(GROUP, "bob")
+    last = await alice.groups.renew(GROUP)
+    assert last.clients == (("alice",) if is_removed_here_too else ("alice", "bob"))
+
+
 @pytest.mark.parametrize("there", [("renew",), ("remove", "bob")])
 async def test_another_machine_goes_on_from_the_first_record_of_an_addition(
     deployment, broker, alice, bob, tmp_path, there

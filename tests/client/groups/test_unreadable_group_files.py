@@ -120,17 +120,45 @@ async def test_a_lost_record_does_not_undo_an_unfinished_removal(
     await alice.sender(GROUP).send("to the new key")
 
 
+@pytest.mark.parametrize("is_deleted_here", [False, True])
 async def test_an_unfinished_removal_does_not_apply_to_a_later_group_of_the_same_name(
-    deployment, broker, alice, directory, tmp_path
+    deployment, broker, alice, directory, tmp_path, is_deleted_here
 ):
     copy = shutil.copytree(deployment.identity("alice"), tmp_path / "copy")
-    shutil.rmtree(copy / "groups")
     await remove_bob_in_vain(broker, alice)
-    await alice.groups.delete(GROUP)
+    shutil.copy(copy / "groups" / "jobs.pem", directory)  # as after a kill between the two writes
     async with connect(broker.url, identity=copy) as other:
+        if is_deleted_here:
+            await alice.groups.delete(GROUP)
+            shutil.rmtree(copy / "groups")
+        else:
+            await other.groups.delete(GROUP)
         await other.groups.create(GROUP, ["bob"])
-    await alice.sender(GROUP).send("for bob")
     assert (await alice.groups.renew(GROUP)).clients == ("alice", "bob")
+    await alice.sender(GROUP).send("for bob")
+
+
+async def test_a_lost_record_lets_the_broker_roll_back_no_other_machines_record(
+    deployment, broker, alice, bob, directory, tmp_path, monkeypatch
+):
+    keys = broker.server.context.keys
+    first, get = await keys.get(GROUP), keys.get
+
+    async def get_first(name):
+        return first if name == GROUP else await get(name)
+
+    copy = shutil.copytree(deployment.identity("alice"), tmp_path / "copy")
+    async with connect(broker.url, identity=copy) as other:
+        second = await other.groups.renew(GROUP)
+    await until_async(lambda: now_ms() > second.version)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(keys, "get", get_first)
+        await remove_bob_in_vain(broker, alice)
+    (directory / "jobs.pem").unlink()
+    assert (await alice.groups.show(GROUP)).version == second.version
+    monkeypatch.setattr(keys, "get", get_first)
+    with pytest.raises(KeyRecordRolledBack):
+        await alice.groups.renew(GROUP)
 
 
 @pytest.mark.parametrize("fault", ["cut", "lines missing", "wrong modes", "read error"])
