@@ -138,6 +138,19 @@ async def test_an_unfinished_removal_does_not_apply_to_a_later_group_of_the_same
     await alice.sender(GROUP).send("for bob")
 
 
+async def test_a_removal_from_a_later_group_counts_if_the_earlier_groups_record_is_restored(
+    deployment, broker, alice, directory, tmp_path
+):
+    backup = (directory / "jobs.pem").read_bytes()
+    copy = shutil.copytree(deployment.identity("alice"), tmp_path / "copy")
+    async with connect(broker.url, identity=copy) as other:
+        await other.groups.delete(GROUP)
+        await other.groups.create(GROUP, ["bob"])
+    await remove_bob_in_vain(broker, alice)
+    (directory / "jobs.pem").write_bytes(backup)
+    assert (await alice.groups.renew(GROUP)).clients == ("alice",)
+
+
 async def test_a_lost_record_lets_the_broker_roll_back_no_other_machines_record(
     deployment, broker, alice, bob, directory, tmp_path, monkeypatch
 ):
