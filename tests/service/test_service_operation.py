@@ -143,7 +143,9 @@ def test_a_member_without_its_groups_key_is_not_ready(file, broker, caplog, monk
         else:
             owner.sender("shop/orders").send(b"waits")
         until(lambda: "the service waits for the key of shop/orders" in caplog.text)
-        assert billing.why_not_ready() == "the service lacks the key of the group shop/orders"
+        # The service starts its relay at the same time, and names a missing relay first.
+        lacking = "the service lacks the key of the group shop/orders"
+        until(lambda: billing.why_not_ready() == lacking)
         for variable, value in broker.environment("admin").items():
             monkeypatch.setenv(variable, value)
         assert run(shlex.split(re.findall(r"`ciphermq (groups renew .*?)`", caplog.text)[-1])) == 0
