@@ -95,7 +95,10 @@ class LargePayloads(Feature):
         if self._in_file is None:
             await asyncio.sleep(self.choices.uniform(0, self.world.plan.seconds / 2))
             self._in_file = self.world.ledger.new(DIRECT_SENDER, route.to, self._size(), None)
-            path.write_bytes(self._in_file.payload)
+            # The file is the workload's input, so a simulated power cut must not tear it. The
+            # simulation's file faults wrap `Path.open`, but not the built-in function.
+            with open(path, "wb") as file:  # noqa: PTH123
+                file.write(self._in_file.payload)
         if (sent := self._in_file).answered_at == math.inf:  # no life has learnt the outcome
             sender = application.sender_on(client, route)
             sent.place = parse_message_id(await sender.send_file(path, headers=sent.headers))
