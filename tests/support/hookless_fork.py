@@ -7,6 +7,7 @@ web servers cover the bare fork.
 
 from __future__ import annotations
 
+import faulthandler
 import gc
 import os
 import pickle
@@ -84,6 +85,8 @@ def in_child(function: Callable[[], object], fork: Callable[[], int] = fork_with
     read, write = os.pipe()
     if (child := fork()) == 0:
         try:
+            # A deadlock after a fork can rarely be reproduced, so the failure must show its place.
+            faulthandler.register(signal.SIGPROF, write)
             try:
                 outcome = True, function()
             except BaseException:  # noqa: BLE001 - reported by the parent
@@ -95,10 +98,20 @@ def in_child(function: Callable[[], object], fork: Callable[[], int] = fork_with
     os.close(write)
     try:
         with os.fdopen(read, "rb") as pipe:
-            assert select.select([pipe], [], [], _HANG)[0], "the child hangs"
+            if not select.select([pipe], [], [], _HANG)[0]:
+                raise AssertionError(f"the child hangs\n{_stacks_of(child, read)}")
             has_returned, result = pickle.load(pipe)
     finally:
         os.kill(child, signal.SIGKILL)
         os.waitpid(child, 0)
     assert has_returned, result
     return result
+
+
+def _stacks_of(child: int, pipe: int) -> str:
+    """Ask a hung child for its threads' stacks, and read them until the child falls silent."""
+    os.kill(child, signal.SIGPROF)
+    stacks = b""
+    while select.select([pipe], [], [], 1)[0] and (more := os.read(pipe, 65536)):
+        stacks += more
+    return stacks.decode(errors="replace")
