@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from ciphermq.cli.messages.run import load_service
+from ciphermq.errors import UsageError
 
 pytestmark = pytest.mark.extended
 
@@ -72,3 +73,20 @@ def test_a_file_in_a_package_with_a_standard_modules_name_starts() -> None:
     save("logging/__init__.py")
     save("logging/layout_billing.py", SERVICE)
     assert load_service("logging/layout_billing.py").name == "billing"
+
+
+@pytest.mark.parametrize("target", ["queue", "queue.py", "queue:service", "time", "layout_app"])
+def test_a_file_that_loses_to_another_module_is_named(target: str) -> None:
+    save("layout_app/__init__.py")
+    for file in ("queue.py", "time.py", "layout_app.py"):
+        save(file, SERVICE)
+    with pytest.raises(UsageError, match=r"in place of \S+\.py, so give your file another name"):
+        load_service(target)
+
+
+@pytest.mark.parametrize("target", ["layout_empty", "layout_empty.py", "jobs/../layout_empty.py"])
+def test_a_file_without_a_service_is_told_to_define_one(target: str) -> None:
+    save("layout_empty.py")
+    save("jobs/other.py")
+    with pytest.raises(UsageError, match="define `service = "):
+        load_service(target)
