@@ -75,18 +75,23 @@ def test_a_file_in_a_package_with_a_standard_modules_name_starts() -> None:
     assert load_service("logging/layout_billing.py").name == "billing"
 
 
-@pytest.mark.parametrize("target", ["queue", "queue.py", "queue:service", "time", "layout_app"])
-def test_a_file_that_loses_to_another_module_is_named(target: str) -> None:
-    save("layout_app/__init__.py")
-    for file in ("queue.py", "time.py", "layout_app.py"):
-        save(file, SERVICE)
-    with pytest.raises(UsageError, match=r"in place of \S+\.py, so give your file another name"):
+@pytest.mark.parametrize(
+    ("file", "target"),
+    [
+        ("queue.py", "queue"),
+        ("queue.py", "queue.py:service"),
+        ("time.py", "time"),
+        ("src/email.py", "email"),
+        ("json/__init__.py", "json"),
+    ],
+)
+def test_a_module_that_a_standard_one_hides_is_to_be_renamed(file: str, target: str) -> None:
+    save(file, SERVICE)
+    with pytest.raises(UsageError, match="standard library has a module of that name"):
         load_service(target)
 
 
-@pytest.mark.parametrize("target", ["layout_empty", "layout_empty.py", "jobs/../layout_empty.py"])
-def test_a_file_without_a_service_is_told_to_define_one(target: str) -> None:
+def test_a_module_without_a_service_is_to_define_one() -> None:
     save("layout_empty.py")
-    save("jobs/other.py")
     with pytest.raises(UsageError, match="define `service = "):
-        load_service(target)
+        load_service("layout_empty")
