@@ -76,8 +76,11 @@ class GroupCopies(Feature):
 
     async def beside(self, application: Application, client: ciphermq.Client) -> None:
         name = application.name
-        while name in (OWNER, _COPY) and (self.world.busy or self._call):
+        while name in (OWNER, _COPY):
             await asyncio.sleep(self.choices.uniform(0, 0.15))
+            # The work may have ended during the sleep. A new call would then run beside `conclude`.
+            if not (self.world.busy or self._call):
+                return
             try:
                 if name == self._turn:
                     await self._take_turn(name, client)
