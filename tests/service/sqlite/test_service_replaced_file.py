@@ -14,6 +14,7 @@ from ciphermq import Receipts, Service
 from ciphermq.errors import InboxError, StoreError
 from ciphermq.service import runner
 from ciphermq.service.sqlite.file_database import SqliteFileDatabase
+from ciphermq.service.sqlite.file_identity import FileIdentity
 from ciphermq.testing.services import ServiceThread, wait_while
 from support.queues.services import Order, place
 from support.sql.databases import django_connection
@@ -113,6 +114,22 @@ def test_the_next_message_stays_in_the_queue(billing, shop, file, change, during
     assert f"{file} was deleted, moved or replaced" in billing.error()
     assert billing.handled == ([1, 2] if during_call else [1])
     assert billing.unacked() == 1
+
+
+def test_the_error_names_a_replacement_that_sqlite_notices_first(billing, file, monkeypatch):
+    check = FileIdentity.check
+
+    def replace_after_the_check(identity: FileIdentity, failure) -> None:
+        check(identity, failure)
+        monkeypatch.setattr(FileIdentity, "check", check)
+        (half_copied := file.with_name("backup")).write_bytes(b"no database" * 1000)
+        delete(file)
+        half_copied.rename(file)
+
+    monkeypatch.setattr(FileIdentity, "check", replace_after_the_check)
+    with pytest.raises(InboxError, match="was deleted, moved or replaced") as raised:
+        billing.start()
+    assert "not a database" in str(raised.value.__cause__)
 
 
 def test_an_idle_service_ends_and_starts_again_with_a_new_file(billing, shop, file):
