@@ -116,18 +116,31 @@ def test_the_next_message_stays_in_the_queue(billing, shop, file, change, during
     assert billing.unacked() == 1
 
 
-def test_the_error_names_a_replacement_that_sqlite_notices_first(billing, file, monkeypatch):
+@pytest.mark.parametrize(
+    ("billing", "error"),
+    # Only with a path does a connection of our own follow the Outbox's check at the start.
+    [
+        ("path", InboxError),
+        ("sqlalchemy", InboxError),
+        ("django", InboxError),
+        ("path", StoreError),
+    ],
+    indirect=["billing"],
+)
+def test_the_error_names_a_replacement_that_sqlite_notices_first(billing, file, monkeypatch, error):
     check = FileIdentity.check
 
     def replace_after_the_check(identity: FileIdentity, failure) -> None:
         check(identity, failure)
+        if failure is not error:
+            return
         monkeypatch.setattr(FileIdentity, "check", check)
         (half_copied := file.with_name("backup")).write_bytes(b"no database" * 1000)
         delete(file)
         half_copied.rename(file)
 
     monkeypatch.setattr(FileIdentity, "check", replace_after_the_check)
-    with pytest.raises(InboxError, match="was deleted, moved or replaced") as raised:
+    with pytest.raises(error, match="was deleted, moved or replaced") as raised:
         billing.start()
     assert "not a database" in str(raised.value.__cause__)
 
