@@ -9,6 +9,7 @@ import pytest
 
 from ciphermq.client import Client, groups
 from ciphermq.client.identity import enrol
+from ciphermq.errors import KeyRecordRevoked
 from ciphermq.protocol import grouprecord
 from ciphermq.protocol.grouprecord import GroupRecord
 from support.queues.broker import Broker
@@ -108,3 +109,33 @@ async def test_a_member_can_be_removed_again_at_a_restored_broker(
     await removal_that_the_broker_has_lost(broker, alice, monkeypatch)
     await alice.groups.remove(GROUP, "bob")
     assert (await registered(broker)).clients == ("alice",)
+
+
+@pytest.mark.parametrize("has_crl", ["broker", "directory"])
+async def test_a_client_that_was_revoked_since_the_last_poll_is_not_added(
+    deployment: Deployment, broker: Broker, alice: Client, bob: Client, has_crl: str
+) -> None:
+    await alice._context.maintenance.started()
+    await alice.groups.create(GROUP)
+    stolen = bob.identity.certificate.serial_number
+    crl = deployment.authority.issue_crl(now_ms=now_ms(), revoke=[stolen])
+    if has_crl == "broker":
+        await broker.server._tls.adopt([crl])
+    else:
+        deployment.load("alice").install_crl(crl.der)
+    with pytest.raises(KeyRecordRevoked):
+        await alice.groups.add(GROUP, "bob")
+    assert (await registered(broker)).member("bob") is None
+
+
+async def test_a_member_that_another_process_has_shut_out_gets_no_key(
+    deployment: Deployment, alice: Client, bob: Client, join: Join
+) -> None:
+    await alice._context.maintenance.started()
+    await alice.groups.create(GROUP, ["bob"])
+    command = await join("alice")
+    stolen = bob.identity.certificate.serial_number
+    crl = deployment.authority.issue_crl(now_ms=now_ms(), revoke=[stolen])
+    command.identity.install_crl(crl.der)
+    assert (await command.groups.renew(GROUP)).member("bob").secret is None
+    assert (await alice.groups.renew(GROUP)).member("bob").secret is None

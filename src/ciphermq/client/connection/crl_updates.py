@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Awaitable, Callable, Collection, Mapping
+from contextlib import suppress
 from functools import partial
 from typing import Final
 
@@ -21,6 +22,7 @@ from ciphermq.client.identity.identity import Identity
 from ciphermq.crypto.pki.crl import RevocationList, crl_digest
 from ciphermq.errors import (
     CipherMQError,
+    ConnectionLost,
     IdentityError,
     NotFound,
     ReceiverFault,
@@ -95,6 +97,18 @@ class CrlUpdates:
             except (CipherMQError, OSError) as error:
                 # If the failure lasts, the hourly CRL exchange reports it.
                 _log.debug("the broker was not asked for a new CRL", error=str(error))
+
+    async def catch_up(self) -> None:
+        """Take over a newer CRL from the identity's directory or the broker, ahead of the poll.
+
+        Raises `WaitTimeout` if the broker doesn't answer.
+        """
+        # The hourly exchange reports an unusable file or a refusal, and a new connection compares
+        # the CRLs by itself.
+        with suppress(CipherMQError, OSError):
+            await self._update(self._identity.refresh)
+        with suppress(Refused, ConnectionLost):
+            await self._poll(await self._connected())
 
     async def _poll(self, connection: BrokerConnection) -> None:
         known = self._fetched.union(crl_digest(crl.der) for crl in self._parts())
