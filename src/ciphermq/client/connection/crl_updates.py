@@ -22,7 +22,6 @@ from ciphermq.client.identity.identity import Identity
 from ciphermq.crypto.pki.crl import RevocationList, crl_digest
 from ciphermq.errors import (
     CipherMQError,
-    ConnectionLost,
     IdentityError,
     NotFound,
     ReceiverFault,
@@ -101,13 +100,11 @@ class CrlUpdates:
     async def catch_up(self) -> None:
         """Take over a newer CRL from the identity's directory or the broker, ahead of the poll.
 
-        Raises `WaitTimeout` if the broker doesn't answer.
+        A failure only leaves the present CRLs in use. If it lasts, the hourly jobs report it.
         """
-        # The hourly exchange reports an unusable file or a refusal, and a new connection compares
-        # the CRLs by itself.
         with suppress(CipherMQError, OSError):
             await self._update(self._identity.refresh)
-        with suppress(Refused, ConnectionLost):
+        with suppress(CipherMQError, OSError):
             await self._poll(await self._connected())
 
     async def _poll(self, connection: BrokerConnection) -> None:
