@@ -91,11 +91,7 @@ class CrlUpdates:
         """Poll the broker for new CRLs and install them, until cancelled."""
         while True:
             await asyncio.sleep(CRL_POLL)
-            try:
-                await self._poll(await self._connected())
-            except (CipherMQError, OSError) as error:
-                # If the failure lasts, the hourly CRL exchange reports it.
-                _log.debug("the broker was not asked for a new CRL", error=str(error))
+            await self._try_to_poll()
 
     async def catch_up(self) -> None:
         """Take over a newer CRL from the identity's directory or the broker, ahead of the poll.
@@ -104,8 +100,14 @@ class CrlUpdates:
         """
         with suppress(CipherMQError, OSError):
             await self._update(self._identity.refresh)
-        with suppress(CipherMQError, OSError):
+        await self._try_to_poll()
+
+    async def _try_to_poll(self) -> None:
+        try:
             await self._poll(await self._connected())
+        except (CipherMQError, OSError) as error:
+            # If the failure lasts, the hourly CRL exchange reports it.
+            _log.debug("the broker was not asked for a new CRL", error=str(error))
 
     async def _poll(self, connection: BrokerConnection) -> None:
         known = self._fetched.union(crl_digest(crl.der) for crl in self._parts())
