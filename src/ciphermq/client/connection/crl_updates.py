@@ -96,7 +96,7 @@ class CrlUpdates:
     async def catch_up(self) -> None:
         """Take over a newer CRL from the identity's directory or the broker, ahead of the poll.
 
-        A failure only leaves the present CRLs in use. If it lasts, the hourly jobs report it.
+        If reading the directory or asking the broker fails, the present CRLs stay in use.
         """
         with suppress(CipherMQError, OSError):
             await self._update(self._identity.refresh)
