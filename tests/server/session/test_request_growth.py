@@ -77,7 +77,9 @@ class Tour:
 
     async def run(self) -> LineCounts:
         self.lines = LineCounts()
-        for _ in range(2):
+        # A queue's first message takes each new consumer without credit out of the rotation, once.
+        # So the first round costs more, and a periodic task can disturb one of the other two.
+        for _ in range(3):
             await self.one_queue()
             await self.dead_letters()
             await self.listings()
