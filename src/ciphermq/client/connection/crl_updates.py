@@ -93,14 +93,17 @@ class CrlUpdates:
             await asyncio.sleep(CRL_POLL)
             await self._try_to_poll()
 
-    async def catch_up(self) -> None:
+    async def catch_up(self, limit: float) -> None:
         """Take over a newer CRL from the identity's directory or the broker, ahead of the poll.
 
-        If reading the directory or asking the broker fails, the present CRLs stay in use.
+        If reading the directory fails, or the broker hasn't sent its CRLs within `limit` seconds,
+        the present CRLs stay in use.
         """
         with suppress(CipherMQError, OSError):
             await self._update(self._identity.refresh)
-        await self._try_to_poll()
+        with suppress(TimeoutError):
+            async with asyncio.timeout(limit):
+                await self._try_to_poll()
 
     async def _try_to_poll(self) -> None:
         try:
@@ -135,12 +138,17 @@ class CrlUpdates:
 
         They can change even if `change` raises, because a CRL is used although storing it failed.
         """
-        before = self._identity.verifier.revocation_lists
+        before = self._contents()
         try:
             return await in_thread(change)
         finally:
-            if self._identity.verifier.revocation_lists is not before:
+            # While the file of CRLs is missing, each refresh makes new objects for the same CRLs.
+            # The jobs that `on_newer` starts may refresh again, so they would never pause.
+            if self._contents() != before:
                 self._on_newer()
+
+    def _contents(self) -> set[tuple[bytes, ...]]:
+        return {tuple(crl.ders) for crl in self._identity.verifier.revocation_lists}
 
     async def compare(self, connection: BrokerConnection) -> None:
         """On a new connection, compare CRL numbers with the broker, and exchange newer CRLs."""
