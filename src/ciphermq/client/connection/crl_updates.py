@@ -96,8 +96,7 @@ class CrlUpdates:
     async def catch_up(self, limit: float) -> None:
         """Take over a newer CRL from the identity's directory or the broker, ahead of the poll.
 
-        If reading the directory fails, or the broker hasn't sent its CRLs within `limit` seconds,
-        the present CRLs stay in use.
+        A source that fails is skipped, and so is a broker that takes longer than `limit` seconds.
         """
         with suppress(CipherMQError, OSError):
             await self._update(self._identity.refresh)
@@ -143,7 +142,8 @@ class CrlUpdates:
             return await in_thread(change)
         finally:
             # While the file of CRLs is missing, each refresh makes new objects for the same CRLs.
-            # The jobs that `on_newer` starts may refresh again, so they would never pause.
+            # The jobs that `on_newer` starts refresh too. So if we compared those objects, the jobs
+            # would start each other without a pause.
             if self._contents() != before:
                 self._on_newer()
 
