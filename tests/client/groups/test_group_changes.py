@@ -118,6 +118,8 @@ def attempts(world: World, basis: Basis, is_clock_behind: bool) -> Iterator[Worl
     # A key that this copy has stored may be needed by messages.
     assert {*KEYS.of_record(copy.own)} <= {*KEYS.of_record(record)}
     state = basis.attempting(record, OWNER, copy.seen)
+    # By leaving a member out of a fork's repair, this copy takes over the other copy's removal.
+    copy = copy._replace(knows=copy.knows | basis.holders - basis.clients)
     denied = world.denied.union(product(copy.knows, record.public_key))
     records = (*world.records, record)
     yield World((copy._replace(state=state), other), records, denied)
@@ -149,9 +151,34 @@ def breaches(world: World) -> Iterator[str]:
 def test_a_removed_member_never_gets_a_later_key(
     members: list[str], steps: int, is_clock_behind: bool
 ) -> None:
+    explore([first_world(members)], members, steps, is_clock_behind)
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("is_clock_behind", [False, True])
+def test_no_removal_is_undone_after_each_copy_has_removed_another_member(
+    is_clock_behind: bool,
+) -> None:
+    """The search above ends too early for a fork whose repair the broker refuses."""
+    members = ["bob", "carol"]
+    forked = [
+        world
+        for before in successors(first_world(members), members, is_clock_behind=is_clock_behind)
+        for world in successors(before, members, is_clock_behind=is_clock_behind)
+        if [each.clients for each in world.records[1:]] == [(OWNER, "bob"), (OWNER, "carol")]
+        and not any(copy.state.deleted for copy in world.copies)
+    ]
+    explore(forked, members, sized(2, soak=3), is_clock_behind)
+
+
+def first_world(members: list[str]) -> World:
     first = record_of(1, {OWNER, *members}, b"\0")
     copy = Copy(first, SigningState(confirmed=1, signed=1), seen=1)
-    worlds = [World((copy, copy), (first,))]
+    return World((copy, copy), (first,))
+
+
+def explore(worlds: list[World], members: list[str], steps: int, is_clock_behind: bool) -> None:
+    """Check each state that `steps` steps can reach from one of the `worlds`."""
     visited: set[int] = set()
     for step in range(steps):
         earlier, worlds = worlds, []
