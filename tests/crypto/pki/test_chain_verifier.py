@@ -121,6 +121,16 @@ def test_any_changed_byte_is_refused(at: int, flip: int) -> None:
         check(bytes(changed))
 
 
+def test_a_signature_with_an_unused_bit_is_refused() -> None:
+    """`cryptography` accepts such a signature if its last bit is 0."""
+    issued = (odd.certificate(ISSUER) for _ in range(100))
+    certificate = next(each for each in issued if each.signature[-1] % 2 == 0)
+    der, signature = odd.der(certificate), certificate.signature
+    assert check(der)
+    with pytest.raises(UntrustedSender):
+        check(der.replace(b"\0" + signature, b"\1" + signature))
+
+
 @given(st.binary(max_size=600))
 def test_random_bytes_are_refused(data: bytes) -> None:
     with pytest.raises(UntrustedSender):

@@ -385,6 +385,10 @@ def _nearest_valid_time(certificate: x509.Certificate, at_ms: int) -> datetime:
 
 def _signer_info(certificate: x509.Certificate, der: bytes, *, dedicated: bool) -> SignerInfo:
     client_id = names.client_id_of(certificate)  # this also requires the usage clientAuth
+    # The byte before the signature counts its unused bits, and is not signed. `cryptography`
+    # accepts a certificate in which somebody has changed that byte, but TLS doesn't.
+    if not der.endswith(b"\0" + certificate.signature):
+        raise UntrustedSender(f"the certificate of {client_id!r} has a malformed signature")
     if not dedicated and not names.may_sign(certificate):
         raise SenderMayNotSign(
             f"the certificate of {client_id!r} may not sign batches and key records "
