@@ -119,7 +119,7 @@ def attempts(world: World, basis: Basis, is_clock_behind: bool) -> Iterator[Worl
     assert {*KEYS.of_record(copy.own)} <= {*KEYS.of_record(record)}
     state = basis.attempting(record, OWNER, copy.seen)
     # By leaving a member out of a fork's repair, this copy takes over the other copy's removal.
-    copy = copy._replace(knows=copy.knows | basis.holders - basis.clients)
+    copy = copy._replace(knows=copy.knows.union(basis.holders - basis.clients))
     denied = world.denied.union(product(copy.knows, record.public_key))
     records = (*world.records, record)
     yield World((copy._replace(state=state), other), records, denied)
@@ -159,7 +159,7 @@ def test_a_removed_member_never_gets_a_later_key(
 def test_no_removal_is_undone_after_each_copy_has_removed_another_member(
     is_clock_behind: bool,
 ) -> None:
-    """The search above ends too early for a fork whose repair the broker refuses."""
+    """Start from a fork, because the search above has too few steps to reach a refused repair."""
     members = ["bob", "carol"]
     forked = [
         world
