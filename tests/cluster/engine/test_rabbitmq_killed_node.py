@@ -60,6 +60,10 @@ async def engine(
     monkeypatch.setattr(connections.random, "randrange", lambda _: 0)
     disable_republishing(monkeypatch)
     await found.start()
+    # The second node may just have restarted. If it has failed the check at the engine's start, or
+    # is slow to answer, the engine would read at another node.
+    found._pool.avoided.clear()
+    monkeypatch.setattr(connections, "_HEAD_START", 60.0)
     for connection in found._pool._users:
         connection._next = 1
     yield found
