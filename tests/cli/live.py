@@ -10,9 +10,9 @@ from typing import Any
 
 import pytest
 
+from ciphermq import Client, Receiver
 from ciphermq.cli.main import run
 from ciphermq.cli.messages import grouping
-from ciphermq.client import Client, Receiver
 from support.machine.nowhere import NOWHERE
 from support.queues.background import background_broker
 from support.queues.broker import TIMEOUT, Broker

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
+from ciphermq import Client
 from ciphermq._common.limits import MIB
-from ciphermq.client import Client
 from ciphermq.errors import ConnectionLost
 from ciphermq.protocol.cmq2.frames import Ok
 from support.machine.lossy_proxy import LossyProxy

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from ciphermq.client import Client
+from ciphermq import Client
 from support.queues.broker import Broker
 from support.user.pages import DOCS
 

@@ -13,9 +13,9 @@ from typing import Any
 import pytest
 
 import ciphermq
+from ciphermq import Client
 from ciphermq._common import disk
 from ciphermq._common.limits import MIB
-from ciphermq.client import Client
 from ciphermq.client.identity import bundle, enrol, files
 from ciphermq.client.identity.sealing_keys import KEY_SUFFIX
 from ciphermq.client.receiving.opening.group_keys import GroupKeys

@@ -10,9 +10,9 @@ from typing import Any
 
 import pytest
 
+from ciphermq import Client, Inbox
 from ciphermq._common.clock import now_ms
 from ciphermq._common.limits import MIB
-from ciphermq.client import Client, Inbox
 from ciphermq.client.payloads.record import FileRecord
 from ciphermq.client.peer_keys import key_cache
 from ciphermq.client.receiving.consuming.deliveries import BrokerDelivery, ConsumerDeliveries

@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
+from ciphermq import Client, Inbox, Message, Outbox
 from ciphermq._common import limits
-from ciphermq.client import Client, Inbox, Message, Outbox
 from ciphermq.client.identity.identity import KEY_RECORD_LIFETIME
 from ciphermq.client.receiving.opening import unseal
 from ciphermq.errors import ClockWrong, WaitTimeout

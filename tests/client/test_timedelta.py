@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 import ciphermq
-from ciphermq.client import Client, Outbox
+from ciphermq import Client, Outbox
 from ciphermq.client.sending.outgoing import due_ms, expiry_ms
 from ciphermq.errors import UsageError, WaitTimeout
 

@@ -7,9 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from ciphermq import sync
+from ciphermq import Client, Identity, connect, sync
 from ciphermq._common import extensions
-from ciphermq.client import Client, Identity, connect
 from ciphermq.client.identity import bundle, enrol, files
 from ciphermq.errors import NotInstalled
 from support.queues.broker import TIMEOUT, Broker, running_broker

@@ -12,9 +12,9 @@ from typing import Any
 
 import pytest
 
+from ciphermq import Client, connect
 from ciphermq._common import limits
 from ciphermq._common.clock import now_ms
-from ciphermq.client import Client, connect
 from ciphermq.cluster.catalog.topology import PostgresTopology
 from ciphermq.cluster.engine import RabbitEngine
 from ciphermq.crypto import group_records

@@ -7,8 +7,8 @@ import shutil
 
 import pytest
 
+from ciphermq import connect
 from ciphermq.cli.broker import archive
-from ciphermq.client import connect
 from ciphermq.errors import Unavailable
 from ciphermq.protocol.cmq2.frames import KeyGet
 from cluster.test_crl_sharing import Member

@@ -11,7 +11,7 @@ import pytest
 
 pytestmark = [pytest.mark.extended, pytest.mark.needs("amqp")]
 
-PACKAGES = ("ciphermq", "ciphermq.amqp", "ciphermq.client")
+PACKAGES = ("ciphermq", "ciphermq.amqp")
 
 
 def test_mypy_knows_each_public_name_and_no_other(tmp_path):

@@ -14,8 +14,7 @@ from typing import Any
 import pytest
 from nacl import bindings
 
-from ciphermq import sync
-from ciphermq.client import Client, Identity, Inbox
+from ciphermq import Client, Identity, Inbox, sync
 from ciphermq.client.identity.files import IdentitySettings
 from ciphermq.errors import (
     ConfigError,
@@ -165,7 +164,7 @@ async def test_an_identity_that_has_not_enabled_it_takes_none(
 
 
 async def alice_seals(deployment: Deployment, broker: Broker) -> None:
-    from ciphermq.client import connect as join
+    from ciphermq import connect as join
 
     async with join(broker.url, identity=deployment.load("alice")) as alice:
         await alice.sender("bob").send(b"sealed")

@@ -9,11 +9,10 @@ from typing import Any
 
 import pytest
 
-from ciphermq import sync
+from ciphermq import Client, sync
 from ciphermq._common import limits
 from ciphermq.cli.common.output import print_table
 from ciphermq.cli.main import run
-from ciphermq.client import Client
 from cli.live import broker, deployment
 from support.queues.broker import Broker
 

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 from cryptography import x509
 
-from ciphermq.client import connect
+from ciphermq import connect
 from ciphermq.client.connection import expired_crl
 from ciphermq.client.identity import enrol, files
 from ciphermq.crypto.pki.authority import REVOCATION_LIST

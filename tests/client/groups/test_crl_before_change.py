@@ -7,7 +7,7 @@ import os
 
 import pytest
 
-from ciphermq.client import Client
+from ciphermq import Client
 from ciphermq.client.connection import broker_crls, crl_updates
 from ciphermq.client.connection.broker_connection import BrokerConnection
 from ciphermq.client.groups import Groups

@@ -10,9 +10,9 @@ import pytest
 from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
 
+from ciphermq import Client, Inbox, Message, Outbox
 from ciphermq._common import limits
 from ciphermq._common.clock import now_ms
-from ciphermq.client import Client, Inbox, Message, Outbox
 from ciphermq.client.identity import enrol
 from ciphermq.client.receiving.opening import group_keys
 from ciphermq.crypto import fips

@@ -7,7 +7,8 @@ from collections.abc import Awaitable, Callable
 
 import pytest
 
-from ciphermq.client import Client, groups
+from ciphermq import Client
+from ciphermq.client import groups
 from ciphermq.client.identity import enrol
 from ciphermq.errors import KeyRecordRevoked
 from ciphermq.protocol import grouprecord

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Sequence
 from typing import Any
 
-from ciphermq.client import Client
+from ciphermq import Client
 from ciphermq.client.sending.publisher import PublishStream
 from ciphermq.client.sending.sealing import Route
 from ciphermq.protocol.body import Body

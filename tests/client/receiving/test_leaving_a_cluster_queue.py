@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from ciphermq.client import Client
+from ciphermq import Client
 from support.queues.broker import Broker
 
 pytestmark = [

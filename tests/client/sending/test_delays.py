@@ -11,8 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from ciphermq import sync
-from ciphermq.client import Client, Outbox
+from ciphermq import Client, Outbox, sync
 from ciphermq.client.outbox.sqlite import sqlite_outbox as outboxes
 from ciphermq.client.sending.batching import Batcher, BatchItem
 from ciphermq.client.sending.outgoing import due_ms

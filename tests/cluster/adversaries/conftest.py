@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from ciphermq.client import Client
+from ciphermq import Client
 from ciphermq.server.settings import DatabaseSection
 from cluster.adversaries.honest_server import Cluster
 from support.queues.deployment import Deployment, make_deployment

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from ciphermq.client import connect
+from ciphermq import connect
 from ciphermq.client.connecting import ConnectContext
 from ciphermq.cluster.catalog.topology import PostgresTopology
 from ciphermq.cluster.engine import ClusterOptions, RabbitEngine

@@ -7,8 +7,8 @@ from __future__ import annotations
 
 import pytest
 
+from ciphermq import Client
 from ciphermq._common.clock import now_ms
-from ciphermq.client import Client
 from ciphermq.errors import (
     CipherMQError,
     KeyRecordForged,

@@ -9,8 +9,8 @@ from typing import Any
 
 import pytest
 
+from ciphermq import Client
 from ciphermq._common.clock import now_ms
-from ciphermq.client import Client
 from ciphermq.cluster.engine.messages import HEADER
 from ciphermq.errors import BadSignature, UntrustedSender
 from ciphermq.protocol import envelope, ids

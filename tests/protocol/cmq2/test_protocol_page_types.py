@@ -15,7 +15,7 @@ import msgspec
 import pytest
 from msgspec import inspect
 
-from ciphermq.client import connect
+from ciphermq import connect
 from ciphermq.errors import MalformedFrame
 from ciphermq.protocol.cmq2 import frames
 from ciphermq.protocol.cmq2.codec import decode

@@ -9,8 +9,8 @@ from types import SimpleNamespace
 
 import pytest
 
+from ciphermq import connect
 from ciphermq._common import clock
-from ciphermq.client import connect
 from ciphermq.crypto.pki.dates import DAY_MS
 from support.queues.broker import Broker
 

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from ciphermq.client import Client, connect
+from ciphermq import Client, connect
 from support.queues.broker import Broker
 from support.queues.deployment import Deployment, make_deployment
 

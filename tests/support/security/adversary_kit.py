@@ -18,9 +18,9 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from cryptography.hazmat.primitives.serialization import Encoding, load_pem_private_key
 
+from ciphermq import Client
 from ciphermq._common.clock import now_ms
 from ciphermq.cli.main import run
-from ciphermq.client import Client
 from ciphermq.client.identity import enrol
 from ciphermq.client.identity.identity import Identity
 from ciphermq.client.identity.tokens import TokenPlan

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from ciphermq.client import Client, connect
+from ciphermq import Client, connect
 from support.queues.broker import Broker, running_broker
 from support.queues.deployment import Deployment, make_deployment
 from support.security.adversary_kit import Join

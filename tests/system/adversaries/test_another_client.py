@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from ciphermq.client import Client
+from ciphermq import Client
 from ciphermq.errors import AccessRefused, BadRequest
 from ciphermq.protocol.cmq2 import frames
 from ciphermq.server.storage.names import begin_recovery, write_names

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
-from ciphermq.client import Client, Inbox
+from ciphermq import Client, Inbox
 from ciphermq.crypto.keystore import keys
 from ciphermq.crypto.sealing import derivation
 from ciphermq.crypto.sealing.seal import assemble

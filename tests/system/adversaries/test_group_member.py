@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from ciphermq.client import Client
+from ciphermq import Client
 from ciphermq.crypto.group_records import VerifiedGroup
 from ciphermq.crypto.sealing import groups
 from ciphermq.crypto.sealing.seal import ReceiverKey

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from ciphermq.client import Client, connect
+from ciphermq import Client, connect
 from ciphermq.crypto.sealing.seal import ReceiverKey
 from ciphermq.errors import AccessRefused, KeyRecordForged, UnknownReceiver, Unroutable
 from ciphermq.protocol.cmq2 import frames

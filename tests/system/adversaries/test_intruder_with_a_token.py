@@ -11,7 +11,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
 from pkcs11 import Attribute, KeyType, Mechanism, ObjectClass, exceptions
 
-from ciphermq.client import Client
+from ciphermq import Client
 from ciphermq.crypto.pki.authority import REVOCATION_LIST
 from ciphermq.errors import KeyRecordRevoked, TokenAway
 from ciphermq.protocol import envelope, keyrecord

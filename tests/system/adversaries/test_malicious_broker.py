@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
+from ciphermq import Client
 from ciphermq._common.audit.heads import read_heads
 from ciphermq._common.clock import now_ms
-from ciphermq.client import Client
 from ciphermq.client.identity.files import AUDIT_HEADS
 from ciphermq.crypto.keystore.interface import Signer
 from ciphermq.errors import (

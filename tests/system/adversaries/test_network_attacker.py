@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from ciphermq.client import Client
+from ciphermq import Client
 from ciphermq.client.identity import files
 from ciphermq.errors import CipherMQError, TlsFailed, TransportError
 from ciphermq.transport import tls

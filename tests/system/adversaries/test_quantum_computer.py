@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from ciphermq.client import Client
+from ciphermq import Client
 from ciphermq.crypto.keystore.files import FileOpener
 from ciphermq.protocol.suites import Suite
 from support.queues.broker import Broker

@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from ciphermq.client import Client
+from ciphermq import Client
 from ciphermq.errors import AccessRefused
 from ciphermq.protocol import ids
 from ciphermq.protocol.message import REPLY_HEADER, REQUEST_HEADER

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
+from ciphermq import Client, connect
 from ciphermq._common.clock import now_ms
-from ciphermq.client import Client, connect
 from ciphermq.client.identity.identity import Identity
 from ciphermq.errors import AccessRefused, BadSignature, PassphraseError, SenderMismatch
 from support.queues.broker import Broker

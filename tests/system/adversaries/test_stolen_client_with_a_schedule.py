@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from ciphermq.client import connect
+from ciphermq import connect
 from ciphermq.crypto.keystore.interface import Opener
 from ciphermq.crypto.keystore.keyring import Keyring
 from ciphermq.crypto.sealing.groups import open_keys

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from ciphermq.client import Client
+from ciphermq import Client
 from ciphermq.errors import CatalogError
 from ciphermq.server.catalog import AtRestKey
 from support.queues.broker import Broker

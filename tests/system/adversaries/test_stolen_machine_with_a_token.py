@@ -8,7 +8,7 @@ from pathlib import Path
 import pkcs11
 import pytest
 
-from ciphermq.client import Client
+from ciphermq import Client
 from ciphermq.client.identity import files
 from ciphermq.crypto.keystore.interface import Signer
 from ciphermq.errors import BadRequest, BadSignature, KeyRecordForged, SenderMayNotSign

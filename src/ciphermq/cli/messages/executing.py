@@ -23,7 +23,8 @@ from ciphermq._common import limits, system
 from ciphermq.cli.common.output import moment
 
 if TYPE_CHECKING:
-    from ciphermq.client import Identity, Message
+    from ciphermq.client.identity.identity import Identity
+    from ciphermq.client.receiving.messages import Message
 
 _SHELL: Final = "/bin/sh"
 _NOT_IN_NAMES: Final = re.compile(r"[^A-Z0-9]")

@@ -15,7 +15,8 @@ from typing import TYPE_CHECKING, Final
 from ciphermq.errors import CipherMQError, Unfinished
 
 if TYPE_CHECKING:
-    from ciphermq.client import Batch, Message, Receiver
+    from ciphermq.client.receiving.messages import Batch, Message
+    from ciphermq.client.receiving.receiver import Receiver
 
 _IDLE_STEPS: Final = 4
 """The idle timeout is counted in this many steps. If this process is suspended, the pause then uses

@@ -24,7 +24,7 @@ from ciphermq.cli.messages.input_position import InputPosition, has_head, read_h
 from ciphermq.cli.messages.rotated_input import bytes_sent, former_names
 
 if TYPE_CHECKING:
-    from ciphermq.client import Outbox
+    from ciphermq.client.outbox.sqlite.sqlite_outbox import Outbox
 
 _CREATE: Final = """
     CREATE TABLE IF NOT EXISTS ciphermq_input_files (
