@@ -18,31 +18,7 @@ from types import ModuleType
 
 import pytest
 
-INTENDED: dict[str, list[str]] = {
-    "the later of two certificate keys wins, whatever the records' versions": [
-        "test_a_thiefs_highest_version_does_not_block_the_name",
-        "test_the_new_worker_restores_its_record_when_the_old_key_is_revoked[*]",
-    ],
-    "two sentences of the server's log have the wording of 1.x": [
-        "test_an_example_runs_without_the_calls_of_linux[sender_receiver-0-None]",
-    ],
-    "deeply nested TOML is refused by a stated limit, which the error names": [
-        "test_wrong_settings_are_named[text7-recursion]",
-    ],
-    "a group's owner stores no unconfirmed record, so a repeated removal makes another new key": [
-        "test_an_unconfirmed_removal_is_not_undone_by_a_renewal[False]",
-    ],
-    "a failed change of a group writes only its state, so the test's disk never fills": [
-        "test_the_owner_seals_nothing_to_the_key_of_a_removal_that_has_filled_the_disk",
-    ],
-    "another copy's later record is not signed anew if it lacks only an unconfirmed addition": [
-        "test_diverged_records_of_two_machines_are_merged[here1-there1-members1-there]",
-        "test_diverged_records_of_two_machines_are_merged[here2-there2-members2-there]",
-    ],
-    "if neither file of a group can be read, the error names the state, which is read first": [
-        "test_a_send_fails_after_an_unfinished_removal[read errors]",
-    ],
-}
+INTENDED: dict[str, list[str]] = {}
 """By reason, the names of tests, with their file if another test has the same name. `*` stands for
 any text. A release empties this list."""
 

@@ -29,6 +29,7 @@ RELEASE_B6 = "4e128eeb"
 RELEASE_B7 = "ddd70f38"
 RELEASE_2_0 = "7f6ce1cf"
 RELEASE_2_1 = "aaddc34f"
+RELEASE_2_2 = "3dbe57eb"
 RELEASES = (
     RELEASED,
     RELEASE_B1,
@@ -40,6 +41,7 @@ RELEASES = (
     RELEASE_B7,
     RELEASE_2_0,
     RELEASE_2_1,
+    RELEASE_2_2,
 )
 TODAY = Path(__file__).resolve().parents[2] / "src"
 
@@ -145,6 +147,12 @@ def release_2_0(tmp_path_factory: pytest.TempPathFactory) -> Path:
 def release_2_1(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """2.1.0."""
     return source_of(RELEASE_2_1, tmp_path_factory)
+
+
+@pytest.fixture(scope="session")
+def previous_release(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """The only release whose programs must work beside today's."""
+    return source_of(RELEASES[-1], tmp_path_factory)
 
 
 @pytest.fixture(scope="session", params=RELEASES)
