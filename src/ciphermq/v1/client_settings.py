@@ -26,7 +26,14 @@ from enum import StrEnum
 from pathlib import Path
 from typing import Annotated, Any, Final, Literal, TypeVar, get_args
 
-from pydantic import BaseModel, BeforeValidator, ConfigDict, Field, ValidationError
+from pydantic import (
+    BaseModel,
+    BeforeValidator,
+    ConfigDict,
+    Field,
+    ValidationError,
+    ValidationInfo,
+)
 from pydantic_core import ErrorDetails
 
 from ciphermq._common import limits, textfile
@@ -51,6 +58,13 @@ def _as_list(value: Any) -> Any:
     return [value] if isinstance(value, str) else value
 
 
+def _as_receivers(value: Any, info: ValidationInfo) -> Any:
+    """Convert ``true`` to all of the sender's receivers, and ``false`` to none."""
+    if isinstance(value, bool):
+        return info.data.get("receiver_client_ids", ()) if value else ()
+    return value
+
+
 def _as_text(value: Any) -> Any:
     """Convert a number or a boolean to its JSON text, and return other values unchanged."""
     return json.dumps(value) if isinstance(value, int | float) else value
@@ -61,6 +75,8 @@ ClientId = Annotated[
     str, Field(pattern=r"^[A-Za-z0-9._-]+$", min_length=1, max_length=limits.MAX_CLIENT_ID)
 ]
 _NAME: Final = f"one word of at most {limits.MAX_NAME} characters"
+_CLIENT_IDS: Final = "a client's id, or a list of them"
+_BINDINGS: Final = "a list of sections with queue_name, exchange_name, routing_key"
 
 
 class _Part(BaseModel):
@@ -112,7 +128,7 @@ class V1Part(_Part):
 
 
 class BindingPart(_Part):
-    """One of ``bindings``: a queue, exchange and binding for a sender to declare."""
+    """One of ``bindings``: a route to a queue. A sender declares it, and a receiver accepts it."""
 
     queue_name: Name = Field(description=_NAME)
     exchange_name: Name = Field(description=_NAME)
@@ -178,6 +194,7 @@ class ClientFile(_Part):
     tls: TlsPart = Field(description="a section")
     logging: LoggingPart | None = Field(default=None, description="a section")
     one_x: V1Part = Field(default_factory=V1Part, description="a section")
+    bindings: tuple[BindingPart, ...] = Field(default=(), description=_BINDINGS)
 
     @property
     def generation(self) -> Generation:
@@ -190,17 +207,23 @@ class ReceiverFile(ClientFile):
 
     queue_name: Name = Field(description=_NAME)
     routing_key: Name = Field(description=_NAME)
+    senders: Annotated[tuple[ClientId, ...], BeforeValidator(_as_list)] = Field(
+        default=(), min_length=1, description=_CLIENT_IDS
+    )
+    """The clients whose messages are accepted. If the file names none, all clients may send."""
+    allow_unsigned: bool = Field(default=False, description="true or false")
 
 
 class SenderFile(ClientFile):
     """A sender's file."""
 
     receiver_client_ids: Annotated[tuple[ClientId, ...], BeforeValidator(_as_list)] = Field(
-        default=("receiver_1",), min_length=1, description="a client's id, or a list of them"
+        default=("receiver_1",), min_length=1, description=_CLIENT_IDS
     )
-    bindings: tuple[BindingPart, ...] = Field(
-        default=(), description="a list of sections with queue_name, exchange_name, routing_key"
+    allow_unsigned: Annotated[tuple[ClientId, ...], BeforeValidator(_as_receivers)] = Field(
+        default=(), description="true, false, or a list of receivers"
     )
+    """The receivers whose keys need no signature."""
     queue_name: Name | None = Field(default=None, description=_NAME)
     routing_key: Name | None = Field(default=None, description=_NAME)
     sender: SenderPart | None = Field(default=None, description="a section")
