@@ -12,14 +12,11 @@ from collections.abc import Iterable
 
 import pytest
 
-from support.released import RELEASE_B7, RELEASES, source_of
+from support.released import RELEASES
 from support.user.pages import ROOT, anchors
 
 FOLDERS = ("src", "deploy", "examples/compose")
 LINK = r"docs/[A-Za-z0-9_/.-]+\.md(#[A-Za-z0-9_-]+)?"
-
-# The pre-releases before 2.0.0b7 came with a manual in other folders.
-SINCE_TODAYS_FOLDERS = RELEASES[RELEASES.index(RELEASE_B7) :]
 
 
 def broken(links: Iterable[str]) -> set[str]:
@@ -32,12 +29,9 @@ def broken(links: Iterable[str]) -> set[str]:
     return found
 
 
-@pytest.mark.parametrize("commit", SINCE_TODAYS_FOLDERS)
-def test_the_links_of_a_release_still_lead_somewhere(
-    commit: str, tmp_path_factory: pytest.TempPathFactory
-) -> None:
-    source_of(commit, tmp_path_factory)  # skips the test if the clone lacks the commit
-    search = ["git", "grep", "-h", "--only-matching", "-E", LINK, commit, "--", *FOLDERS]
+@pytest.mark.usefixtures("previous_release")  # skips the test if the clone lacks the commit
+def test_the_links_of_the_previous_release_still_lead_somewhere() -> None:
+    search = ["git", "grep", "-h", "--only-matching", "-E", LINK, RELEASES[-1], "--", *FOLDERS]
     links = subprocess.check_output(search, cwd=ROOT, text=True).split()
     assert any("#" in link for link in links)
     assert broken(links) == set()

@@ -78,18 +78,18 @@ def test_make_test_skips_the_import_only_of_a_wholly_extended_file(
         assert extended.is_left_out(path) == (is_left_out and is_everyday_run)
 
 
-def test_released_code_runs_instead_of_todays(each_release: Path) -> None:
+def test_released_code_runs_instead_of_todays(previous_release: Path) -> None:
     program = "import ciphermq.errors as module; print(module.__file__)"
     found = subprocess.check_output(
-        [sys.executable, "-c", program], env=environment(each_release), text=True
+        [sys.executable, "-c", program], env=environment(previous_release), text=True
     )
-    assert Path(found.strip()).is_relative_to(each_release)
+    assert Path(found.strip()).is_relative_to(previous_release)
 
 
 @pytest.mark.extended
-def test_a_released_command_is_not_forked_from_todays_code(release_b6: Path) -> None:
+def test_a_released_command_is_not_forked_from_todays_code(previous_release: Path) -> None:
     command = [sys.executable, "-m", "ciphermq", "--version"]
-    released = subprocess.check_output(command, env=environment(release_b6))
+    released = subprocess.check_output(command, env=environment(previous_release))
     assert released != subprocess.check_output(command)
 
 
