@@ -7,7 +7,7 @@ A docstring has a summary, further paragraphs, and these sections, each with an 
     Cancellation                text: what is left when the call is cancelled
 
 A class documents its constructor. A paragraph or an attribute that begins with `Internal:` marks a
-member that has a public name, but that applications don't need: the page only names it, and
+member that has a public name, but that applications don't need: the page leaves it out, and
 its docstring needs no sections.
 """
 
@@ -308,7 +308,7 @@ _INTRODUCTION = """\
 Most programs need only [`Service`](api-service.md).
 [Which API should I use?](../start/choosing.md) leads to the guides, and
 [Errors](errors.md) has the classes of `ciphermq.errors`. A `Seconds` argument takes a number of
-seconds or a `datetime.timedelta`.
+seconds or a `datetime.timedelta`. Names that these pages don't list can change in any release.
 """
 
 
@@ -344,16 +344,9 @@ class _Writer:
         return "\n\n".join(self._parts), names
 
     def _add_members(self, entry: Entry) -> None:
-        members = list(entry.members())
-        attributes = entry.doc.items.get("Attributes", {})
-        internal = [name for name, text in attributes.items() if text.startswith(INTERNAL)]
-        internal += [each.short_name for each in members if each.doc.internal]
-        members = [each for each in members if not each.doc.internal]
+        members = [each for each in entry.members() if not each.doc.internal]
         if rows := _attribute_rows(entry):
             self._parts += ["**Attributes**", self._items(entry, "Attributes", rows)]
-        if internal:
-            names = ", ".join(f"`{name}`" for name in internal)
-            self._parts.append(f"For CipherMQ's own use: {names}.")
         methods = [each for each in members if not each.is_property]
         self._add_copies(methods)
         methods = [each for each in methods if each.name not in self._written]

@@ -42,7 +42,7 @@ def faults(entry: Entry) -> Iterator[str]:
     if not doc.paragraphs:
         yield "no docstring"
         return
-    if doc.internal:  # the reference prints only its name
+    if doc.internal:  # the reference leaves it out
         return
     if "\n" in text.strip().partition("\n\n")[0] and not entry.is_property:
         yield "a summary of more than one line"

@@ -14,11 +14,13 @@ from __future__ import annotations
 import importlib
 import inspect
 import json
+import re
 from enum import Enum
 from pathlib import Path
 from typing import Any, get_args
 
 FILE = Path(__file__).with_name("surface.json")
+REFERENCE = Path(__file__).parents[2] / "docs/reference"
 MODULES = (
     "ciphermq",
     "ciphermq.amqp",
@@ -114,21 +116,30 @@ def _settings() -> Surface:
     return found
 
 
-def _promised(before: Surface) -> Surface:
-    """The surface without new members that are marked "Internal:", or that Python supplies."""
+def _promised() -> Surface:
+    """Return the surface without the Python names that the reference doesn't explain."""
     found = surface()
+    pages = [*REFERENCE.glob("api*.md"), REFERENCE / "errors.md"]
+    words = {word for page in pages for word in re.findall(r"\w+", page.read_text())}
     for module, name, value in _public():
-        if not inspect.isclass(value):
-            continue
-        members = found["python"][f"{module}.{name}"]
-        own = [vars(each) for each in value.__mro__ if each.__module__.startswith("ciphermq")]
-        for member in members.keys() - {"()", *before["python"].get(f"{module}.{name}", ())}:
-            text = inspect.getdoc(getattr(value, member)) or ""
-            if text.startswith("Internal:") or not any(member in each for each in own):
-                del members[member]
+        path = f"{module}.{name}"
+        if name not in words:
+            del found["python"][path]
+        elif inspect.isclass(value):
+            members = found["python"][path]
+            for member in members.keys() - {"()"}:
+                if member not in words or not _is_ours_and_public(value, member):
+                    del members[member]
     return found
 
 
+def _is_ours_and_public(cls: type, member: str) -> bool:
+    own = [each for each in cls.__mro__ if each.__module__.startswith("ciphermq")]
+    if any(f"    {member}: Internal:" in (each.__doc__ or "") for each in own):
+        return False
+    is_internal = "Internal:" in (inspect.getdoc(getattr(cls, member)) or "")
+    return not is_internal and any(member in vars(each) for each in own)
+
+
 if __name__ == "__main__":
-    promised = _promised(json.loads(FILE.read_text()))
-    FILE.write_text(json.dumps(promised, indent=1, sort_keys=True) + "\n")
+    FILE.write_text(json.dumps(_promised(), indent=1, sort_keys=True) + "\n")

@@ -1,7 +1,7 @@
-"""Programs and scripts that were written for a released version go on working.
+"""Programs and scripts that follow the previous release's reference go on working.
 
-`surface.json` is what the last release offered, as `surface.py` sees it. Each release adds to it;
-nothing is taken away.
+`surface.json` is what that reference shows, as `surface.py` sees it. A change that breaks a name on
+purpose removes the name from that file, and gives the upgrade step in the changelog.
 """
 
 from __future__ import annotations
