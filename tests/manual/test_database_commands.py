@@ -64,7 +64,7 @@ def having_billed(engine, item):
 @with_sqlite
 def test_a_backup_in_wal_mode_is_complete_and_the_file_can_be_switched_back(tmp_path):
     (back_up,) = blocks("services/sqlite", "console", "Back up")
-    (switch_back,) = re.findall(r"`(sqlite3 .*DELETE.*?)`", section("operations/older-releases"))
+    (switch_back,) = re.findall(r"`(sqlite3 .*DELETE.*?)`", section("operations/upgrading"))
     engine = engine_for(f"sqlite:///{tmp_path}/app.db")
     assert column(engine, "PRAGMA journal_mode = WAL") == ["wal"]
     with having_billed(engine, "book"):

@@ -20,14 +20,12 @@ from support.released import RELEASES
 from support.user.pages import DOCS, ROOT, section
 
 PAGE = DOCS / "operations/upgrading.md"
-OLDER = DOCS / "operations/older-releases.md"
 FORMATS = DOCS / "internals/stored-formats.md"
 
 
 def releases() -> list[tuple[str, str]]:
     """The version and the commit of each earlier release, oldest first."""
-    tables = section(OLDER, "Pre-releases") + section(PAGE, "Releases")
-    return re.findall(r"^\| (\S+) \| `([0-9a-f]{7,})` \|", tables, re.MULTILINE)
+    return re.findall(r"^\| (\S+) \| `([0-9a-f]{7,})` \|", section(PAGE, "Releases"), re.MULTILINE)
 
 
 @pytest.mark.parametrize(
@@ -66,13 +64,11 @@ def test_the_package_is_built_with_the_version_that_it_reports() -> None:
 
 def test_other_written_pages_name_no_old_release() -> None:
     # The reference is generated from docstrings, and names the version of each measurement.
-    exempt = {*DOCS.glob("reference/*.md"), PAGE, OLDER, FORMATS}
-    # These two pages name the releases that had a vulnerability.
-    exempt |= {ROOT / "SECURITY.md", DOCS / "security/advisories.md"}
+    exempt = {*DOCS.glob("reference/*.md"), PAGE, FORMATS}
+    # These pages name the releases that had a vulnerability, or from which an upgrade needs a step.
+    exempt |= {ROOT / "SECURITY.md", DOCS / "security/advisories.md", ROOT / "CHANGELOG.md"}
     pages = {*ROOT.glob("*.md"), *DOCS.rglob("*.md")} - exempt
     names = [name for version, commit in releases() for name in (version, commit[:7])]
     assert names
-    # The changelog has a heading for each release, and links to a version of Semantic Versioning.
-    allowed = re.compile(r"^## \S+ - [\d-]+$|semver\.org/\S+", re.MULTILINE)
-    texts = {page: allowed.sub("", page.read_text()) for page in pages}
+    texts = {page: page.read_text() for page in pages}
     assert [(page.name, name) for page in pages for name in names if name in texts[page]] == []

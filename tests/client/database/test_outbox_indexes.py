@@ -16,7 +16,7 @@ from support.sql.postgres import PASSWORD
 
 pytestmark = pytest.mark.extended
 
-PAGE = Path(__file__).resolve().parents[3] / "docs/operations/older-releases.md"
+PAGE = Path(__file__).resolve().parents[3] / "docs/operations/upgrading.md"
 OLD = ["ciphermq_outbox_failed_by_id", "ciphermq_outbox_waiting_by_id"]
 NEW = ["ciphermq_outbox_failed_by_copy", "ciphermq_outbox_waiting_by_copy"]
 ADD = """
