@@ -71,14 +71,16 @@ for line in sys.stdin:
 
 
 @pytest.mark.extended
-def test_a_receiver_of_2_0_opens_the_messages_and_reports_the_same_ids(company, release_2_0):
+def test_a_receiver_of_the_previous_release_opens_the_messages_and_reports_the_same_ids(
+    company, previous_release
+):
     sealer = company.sealer()
     bodies = [sealer.seal(b"order").body for _ in range(3)]
     receiver = company.deployment.identity("billing")
     ended = subprocess.run(
         [sys.executable, "-c", OPEN_LINES, receiver, company.keys],
         input="\n".join(body.hex() for body in bodies),
-        env=environment(release_2_0),
+        env=environment(previous_release),
         capture_output=True,
         text=True,
         timeout=60,

@@ -7,9 +7,8 @@ import pytest
 
 from support.rabbit.proxy import Proxies
 from support.rabbit.rabbitmq import blue, green, rabbitmq, rabbitmq_alone, rabbitmq_shared
-from support.released import released
 
-__all__ = ["blue", "green", "rabbitmq", "rabbitmq_alone", "rabbitmq_shared", "released"]
+__all__ = ["blue", "green", "rabbitmq", "rabbitmq_alone", "rabbitmq_shared"]
 
 
 @pytest.fixture(scope="session")

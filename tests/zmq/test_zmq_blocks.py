@@ -60,7 +60,6 @@ def test_parts_come_out_as_they_went_in(sent: list[list[bytes]], cut: int, buffe
         found += reader.filled(len(chunk))
         at += len(chunk)
     assert found == sent
-    assert not reader.mid_block
 
 
 @given(st.integers(), st.lists(st.integers(0, 70_000), min_size=1, max_size=40))
@@ -96,7 +95,6 @@ def test_what_is_announced_is_not_held_before_it_comes() -> None:
             block = struct.pack(">IBHI", size + 6, blocks.LARGE, 1, size)
         reader.free_space()[: len(block)] = block
         assert reader.filled(len(block)) == []
-        assert reader.mid_block
         readers.append(reader)
     assert resident() - before < 120 * limits.MIB
 

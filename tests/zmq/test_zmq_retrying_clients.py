@@ -26,9 +26,9 @@ def ask(net, question):
 def test_a_req_that_times_out_again_and_again_has_one_session(certificates, monkeypatch, ended_by):
     net = Network(certificates, PacketKind.REQUEST)
     net.router._bounds = SessionLimits(per_client=1)
-    if ended_by == "the client":  # as with a router of 2.0.0b5
+    if ended_by == "the client":
         monkeypatch.setattr(net.router, "_end_former_req_session", lambda *_: None)
-    else:  # as with a client of 2.0.0b5, or if the RESET is lost
+    else:  # the RESET is lost
         receive = net.router.receive
 
         def lose_resets(frames, now):

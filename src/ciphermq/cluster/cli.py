@@ -160,10 +160,7 @@ def _follow(file: MoveFile, target: EngineKind, *, as_json: bool, vhost: str) ->
         wait_until = now + _RESTART_TIMEOUT
         if note.interrupted or (note.step is MoveStep.ASKED and now - began > _NOTICE_TIMEOUT):
             raise Unfinished(describe(note))
-        # A running server of an earlier release keeps delayed messages until they are due.
-        if note.step is MoveStep.DONE or (
-            note.step is MoveStep.MOVING and 0 < note.left == note.delayed
-        ):
+        if note.step is MoveStep.DONE:
             _show(note, as_json=as_json, vhost=vhost)
             return
         if note != before:
@@ -274,13 +271,8 @@ def describe(note: MoveNote) -> str:
         said.append(f"all are there{unseen}")
     elif note.left and note.target == "embedded":
         said.append(f"{note.left} {'batch' if note.left == 1 else 'batches'} left")
-    elif note.left > note.delayed:
-        said.append(f"{note.left - note.delayed} left")
-    if note.delayed:
-        said.append(
-            f"{counted(note.delayed, 'delayed message')} will follow when due: keep this server "
-            "until then"
-        )
+    elif note.left:
+        said.append(f"{note.left} left")
     if note.kept:
         named = ", ".join(f"{name} ({messages})" for name, messages in note.kept.items())
         said.append(f"these can't move and stay in the journal: {named}")

@@ -324,8 +324,7 @@ class Configuration(_Setting, frozen=True, kw_only=True):
     timeouts: Mapping[str, float] = {}
     """Timeouts in seconds. Unset ones have the defaults of `ProxyTimeouts`."""
     statsd: Destination | tuple[Destination, ...] | None = None
-    """Where statistics are sent. A single destination is not wrapped in a tuple, because older
-    proxies know only that form."""
+    """Where statistics are sent. A single destination is a table in the file, not a list."""
     per_source: bool = False
     metrics: Destination | None = None
     hostnames: bool = False

@@ -17,24 +17,18 @@ running loop, and use it only in that loop's thread.
 """
 
 from ciphermq.zmq import (
-    ALPN,
-    Bounds,
     Peer,
     SessionLimits,
     Timeouts,
-    Times,
     client_context,
     server_context,
 )
 from ciphermq.zmq.sockets.aio import TlsDealer, TlsReq, TlsRouter
 
 __all__ = [
-    "ALPN",
-    "Bounds",
     "Peer",
     "SessionLimits",
     "Timeouts",
-    "Times",
     "TlsDealer",
     "TlsReq",
     "TlsRouter",

@@ -93,7 +93,7 @@ async def test_a_server_that_does_not_answer_stops_no_consumer(
 ) -> None:
     _, former = await consume(first, credit=8)
     await ids_of(former, 8)
-    del first._roll_call.subjects["takeover"]  # as in an earlier release
+    del first._roll_call.subjects["takeover"]
     monkeypatch.setattr(takeover, "_TIMEOUT", 0.1)
     _, later = await consume(second)
     assert await ids_of(later, 12) == sent[8:]

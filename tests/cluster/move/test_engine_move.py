@@ -28,6 +28,7 @@ from ciphermq.server.storage.move_note import MoveFile, MoveNote, MoveStep
 from ciphermq.testing.processes import CommandProcess, TemporaryDeployment, free_port
 from support.machine.nowhere import NOWHERE
 from support.rabbit.rabbitmq import Vhost, wait_until
+from support.released import RELEASE_B1, source_of
 from support.sql.postgres import PASSWORD, USER
 from support.suite.soak import sized
 
@@ -420,9 +421,10 @@ async def test_a_killed_server_resumes_the_move(
 
 @pytest.mark.parametrize("back", [False, True])
 async def test_a_move_that_release_b1_began_resumes(
-    stopped: MovingServer, tmp_path: Path, release_b1: Path, back: bool
+    stopped: MovingServer, tmp_path: Path, tmp_path_factory: pytest.TempPathFactory, back: bool
 ) -> None:
-    await move_with_kills(stopped, tmp_path, KILL_DELAYS[:1], back=back, source=release_b1)
+    source = source_of(RELEASE_B1, tmp_path_factory)
+    await move_with_kills(stopped, tmp_path, KILL_DELAYS[:1], back=back, source=source)
 
 
 @pytest.mark.timeout(580)

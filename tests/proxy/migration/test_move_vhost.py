@@ -674,10 +674,12 @@ async def test_an_interrupt_before_the_first_message_changes_nothing(site: Site)
     await check_all_there(site, "kept", 10)
 
 
-async def test_a_move_that_a_released_version_began_is_resumed(site: Site, released: Path) -> None:
+async def test_a_move_that_a_released_version_began_is_resumed(
+    site: Site, previous_release: Path
+) -> None:
     site.queue("kept")
     await site.fill("kept", BACKLOG)
-    process = await site.start("--to", "green", code=released)
+    process = await site.start("--to", "green", code=previous_release)
     await site.seen(process, "Move messages")
     await drained_a_little(site, "kept")
     if process.returncode is None:

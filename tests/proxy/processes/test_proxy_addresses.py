@@ -80,16 +80,16 @@ async def test_the_proxy_follows_the_name(
 
 
 async def test_an_upgrade_and_a_downgrade_keep_the_backends(
-    release_2_0: Path, tmp_path: Path
+    previous_release: Path, tmp_path: Path
 ) -> None:
     installed = tmp_path / "installed"
-    installed.symlink_to(release_2_0)
+    installed.symlink_to(previous_release)
     file = write_config(tmp_path, "localhost", free_port(), free_port())
     with Proxy("--config", file, code=installed) as proxy:
         try:
             await command(proxy, "BACKEND", "ADD", "unsaved", "dc", "localhost", str(free_port()))
             before = await command(proxy, "BACKEND", "PRINT")
-            for code in (TODAY, release_2_0):
+            for code in (TODAY, previous_release):
                 installed.unlink()
                 installed.symlink_to(code)
                 await command(proxy, "RESTART")

@@ -17,7 +17,6 @@ from ciphermq.errors import HandoverFailed, ProxyError
 from ciphermq.proxy.amqp import methods
 from ciphermq.proxy.ipc import MessagePipe
 from ciphermq.proxy.messages import Taken, TakeOver
-from ciphermq.proxy.supervisor.process import inherit_control
 from ciphermq.proxy.supervisor.takeover import Takeover, handover_path
 from proxy.helpers.running import alive, children, command, connected_to_both, route, said
 from support.rabbit.amqp import Broker, Closed, connect
@@ -298,14 +297,11 @@ async def test_a_second_successor_at_a_time_is_refused() -> None:
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize("control_file", ["present", "deleted"])
-async def test_signal_usr2_starts_the_successor(control_file: str) -> None:
+async def test_signal_usr2_starts_the_successor() -> None:
     async with Broker() as broker:
         with Proxy("--handover-drain", "60", workers=2) as proxy:
             port = route(proxy, broker)
             client = await connect(port)
-            if control_file == "deleted":
-                proxy.socket.unlink()
             proxy.process.send_signal(signal.SIGUSR2)
             await until_async(lambda: proxy.output.count(" ready on ") == 2)
             assert await client.echoed()
@@ -316,17 +312,6 @@ async def test_signal_usr2_starts_the_successor(control_file: str) -> None:
             assert await said(proxy.socket, "EXIT") == ""
             assert (await fresh.closed()).reply == 320
             await until_async(lambda: not proxy.socket.exists())
-
-
-def test_a_successor_keeps_the_inherited_socket_if_it_cannot_make_another(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
-    path = tmp_path / "control"
-    path.symlink_to("nowhere")
-    with socket.socket(socket.AF_UNIX) as inherited:
-        assert inherit_control(path, inherited) is inherited
-        assert inherited.fileno() >= 0
-    assert [record.levelname for record in caplog.records] == ["ERROR"]
 
 
 @pytest.mark.extended

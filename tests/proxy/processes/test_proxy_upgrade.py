@@ -1,4 +1,4 @@
-"""An installed proxy of either release is upgraded while it runs."""
+"""An installed proxy of the previous release is upgraded while it runs."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ import pytest
 from proxy.helpers.running import children, command, route, said
 from support.rabbit.amqp import Broker, connect
 from support.rabbit.proxy import Proxy
-from support.released import TODAY
+from support.released import RELEASE_2_0, TODAY, source_of
 from support.waiting import until_async
 
 pytestmark = pytest.mark.extended
@@ -33,8 +33,8 @@ class Installation:
 
 
 @pytest.fixture
-def installation(each_release: Path, tmp_path: Path) -> Installation:
-    return Installation(tmp_path / "installed", each_release)
+def installation(previous_release: Path, tmp_path: Path) -> Installation:
+    return Installation(tmp_path / "installed", previous_release)
 
 
 @pytest.fixture
@@ -87,6 +87,22 @@ async def test_a_worker_that_dies_is_replaced_by_one_of_today(
         assert await client.echoed()
         assert len(await asyncio.to_thread(proxy.json, "CONN")) == 1
         await client.close()
+
+
+async def test_a_proxy_that_is_too_old_is_told_to_upgrade_and_goes_on(
+    tmp_path: Path, tmp_path_factory: pytest.TempPathFactory
+) -> None:
+    installation = Installation(tmp_path / "installed", source_of(RELEASE_2_0, tmp_path_factory))
+    async with Broker() as broker:
+        with Proxy(workers=2, code=installation.path) as proxy:
+            port = await asyncio.to_thread(route, proxy, broker)
+            installation.upgrade()
+            assert "did not replace" in await said(proxy.socket, "RESTART")
+            await until_async(lambda: "2.2.0" in proxy.output)
+            assert await (await connect(port)).echoed()
+
+            os.kill(children(proxy.process.pid)[0], signal.SIGKILL)
+            await until_async(lambda: "too old for the workers" in proxy.output)
 
 
 _PACKAGE = '''

@@ -10,6 +10,7 @@ from ciphermq.errors import ProxyError
 from ciphermq.proxy.messages import AskReport, Begin
 from ciphermq.proxy.model import Configuration
 from ciphermq.proxy.supervisor import workers
+from ciphermq.proxy.supervisor.numbering import SessionNumbers
 from ciphermq.proxy.supervisor.workers import WorkerPool
 
 pytestmark = pytest.mark.extended
@@ -19,14 +20,14 @@ def beginning(number: int) -> tuple[Begin, list[int]]:
     begin = Begin(
         worker=number,
         workers=2,
-        first_id=1,
+        follows_names=True,
         configuration=Configuration(),
         console_level=0,
         file_level=0,
         log_as_json=False,
         listeners=(),
     )
-    return begin, []
+    return begin, [SessionNumbers.begin(1).descriptor]
 
 
 async def heard(worker: int, message: Any) -> None:

@@ -302,10 +302,10 @@ async def test_unsealed_sessions_are_logged_or_refused(
 
 @pytest.mark.extended
 async def test_strict_reaches_the_sessions_of_a_released_proxy_that_was_replaced(
-    release_b1: Path,
+    previous_release: Path,
 ) -> None:
     async with Broker() as broker:
-        with Proxy(code=release_b1) as proxy:
+        with Proxy(code=previous_release) as proxy:
             client = await connect(await serve(proxy, broker), "/")
             command = ["-m", "ciphermq.proxy.main", "--control", str(proxy.socket), "--take-over"]
             new = await asyncio.create_subprocess_exec(

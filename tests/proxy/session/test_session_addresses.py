@@ -12,7 +12,6 @@ import pytest
 from msgspec.structs import replace
 
 from ciphermq.errors import ConnectFailed, WaitTimeout
-from ciphermq.proxy import config
 from ciphermq.proxy.changes import AddBackend, UpdateBackend
 from ciphermq.proxy.control.commands import execute
 from ciphermq.proxy.control.lines import parse_line
@@ -228,11 +227,3 @@ async def test_a_reload_keeps_the_address_if_the_look_up_fails(
     name.addresses = []
     await say(proxy, "CONFIG RELOAD")
     assert current(proxy).address == GOOD
-
-
-@pytest.mark.parametrize(
-    ("file", "follows"), [("", False), (FILE % ", dns = false", False), (FILE % "", True)]
-)
-def test_an_older_proxys_backend_follows_its_name_only_if_saved(file: str, follows: bool) -> None:
-    running = AddBackend(backend(address=GOOD)).apply(Configuration())
-    assert config.as_inherited(running, config.loads(file)).backends["b"].follows_name is follows

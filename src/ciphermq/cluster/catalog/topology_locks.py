@@ -7,8 +7,8 @@ declaration that a client asks for takes no such lock. A repair is safe with bot
 - A queue is deleted in RabbitMQ under the same lock, so the deletion and the declaration can't
   overlap.
 - For an exchange or a binding, the row is removed first, and the object in RabbitMQ afterwards.
-  Servers of earlier releases delete queues in this way too. If the row is already gone, nothing is
-  declared. Otherwise the row's removal waits for the lock, so the deletion comes second.
+  If the row is already gone, nothing is declared. Otherwise the row's removal waits for the lock,
+  so the deletion comes second.
 """
 
 from __future__ import annotations

@@ -1,10 +1,10 @@
 """Deletes a queue only if it is empty or unused, which RabbitMQ can't do for a quorum queue.
 
 A `QueueProbe` decides whether the queue is empty. A `DeletionFence` then tells all servers to stop
-publishing to the queue. But they keep publishing until they hear of the fence, and servers of
-earlier releases ignore it. So a batch may arrive between the decision and the deletion. The probe
-consumes from the queue until it is deleted, and so receives such a batch. The queue is then
-declared again, the batch is put back, and the client is told that the queue was not empty.
+publishing to the queue. But they keep publishing until they hear of the fence. So a batch may
+arrive between the decision and the deletion. The probe consumes from the queue until it is deleted,
+and so receives such a batch. The queue is then declared again, the batch is put back, and the
+client is told that the queue was not empty.
 """
 
 from __future__ import annotations

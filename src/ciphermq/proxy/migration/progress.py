@@ -105,8 +105,7 @@ async def report_while(
     """Await `work`, and return its result. Pass its progress to `report` every two seconds, and
     once more at the end.
 
-    A failed report never makes the work fail, because the proxy may be restarting or be too old to
-    take reports.
+    A failed report never makes the work fail, because the proxy may be restarting.
     """
     ended = asyncio.Event()
     result = "Stopped"
@@ -117,7 +116,7 @@ async def report_while(
                 await report(text)
 
     async def repeat() -> None:
-        # An older proxy refuses the command that reports progress. Stop reporting then.
+        # Stop reporting if the proxy refuses a report.
         with suppress(MoveError):
             while not ended.is_set():
                 await tell(progress.now)

@@ -15,23 +15,22 @@ class SessionNumbers:
     Asking the supervisor would cost each client a round trip.
     """
 
-    def __init__(self, descriptor: int, step: int = 1) -> None:
+    def __init__(self, descriptor: int) -> None:
         """Continue a shared counter. This object owns the descriptor from now on."""
         self.descriptor = descriptor
-        self._step = step
 
     @classmethod
-    def begin(cls, first: int, step: int = 1) -> Self:
+    def begin(cls, first: int) -> Self:
         """Make a new counter that starts at `first`."""
         # Only the file's offset is used, so any regular file would do. This module's own file is
         # always readable.
         descriptor = os.open(__file__, os.O_RDONLY | os.O_CLOEXEC)
         os.lseek(descriptor, first, os.SEEK_SET)
-        return cls(descriptor, step)
+        return cls(descriptor)
 
     def take(self) -> int:
         """Return the next session number. No other process gets the same number."""
-        return os.lseek(self.descriptor, self._step, os.SEEK_CUR) - self._step
+        return os.lseek(self.descriptor, 1, os.SEEK_CUR) - 1
 
     @property
     def next(self) -> int:

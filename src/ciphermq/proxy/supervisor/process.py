@@ -14,16 +14,12 @@ from pathlib import Path
 from typing import Any, Final
 
 from ciphermq._common.limits import KIB
-from ciphermq._common.presence import exists
-from ciphermq._common.telemetry import get_logger
 from ciphermq.errors import ListenFailed
 from ciphermq.proxy import limits
 from ciphermq.proxy.stats.counts import ProcessUsage
 
 PROXY_OPEN_FILES: Final = 1 << 20
 """The limit on open files that a process requests: enough for half a million sessions."""
-
-_log = get_logger("proxy.handover")
 
 
 def raise_open_files() -> int:
@@ -75,24 +71,6 @@ def claim_control(path: Path) -> socket.socket:
     sock.setblocking(False)
     sock.listen(limits.PROXY_CONTROL_CLIENTS)
     return sock
-
-
-def inherit_control(path: Path, inherited: socket.socket) -> socket.socket:
-    """Return the old process's control socket, or a new socket if the file at `path` is gone.
-
-    On Python 3.13 and later, release 2.0.0a1 deletes the file when it hands the socket over. No
-    command could then reach the inherited socket.
-    """
-    if exists(path):
-        return inherited
-    try:
-        control = claim_control(path)
-    except ListenFailed as error:
-        # The old process has already stopped accepting clients, so this process must not end.
-        _log.error("the proxy serves its clients, but no command can reach it", reason=str(error))
-        return inherited
-    inherited.close()
-    return control
 
 
 async def serve(

@@ -14,7 +14,7 @@ there:
    commands reach every session.
 
 No socket is closed while a connection could be waiting in it, so no client and no command is
-refused. The exception is a control socket whose file is gone: see `process.inherit_control`.
+refused.
 """
 
 from __future__ import annotations
@@ -27,35 +27,26 @@ from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Any, Final
 
-from msgspec.structs import replace
-
 from ciphermq._common.telemetry import get_logger
 from ciphermq.errors import ChannelLost, HandoverFailed, ProxyError
 from ciphermq.proxy import limits
-from ciphermq.proxy.changes import (
-    Change,
-    ReplaceAll,
-    RequireRules,
-    SetConsumeRule,
-    SetSealingStrict,
-    UpdateBackend,
-)
+from ciphermq.proxy.changes import UpdateBackend
 from ciphermq.proxy.ipc import MessagePipe, WithDescriptors, close_all
 from ciphermq.proxy.messages import (
     Apply,
-    DoSession,
     HandoverState,
-    ListSessions,
     Steering,
     Taken,
     TakeOver,
     ToPredecessor,
 )
-from ciphermq.proxy.model import Configuration, SealingSettings
+from ciphermq.proxy.model import Backend
 
 VERSION: Final = 2
 """The version of the handover protocol. A new process with another version is refused."""
 
+_TOO_EARLY: Final = "No new process is replacing this proxy yet."
+"""The refusal of a change before `Taken`. `OldProcess.check_release` relies on its wording."""
 _CREDENTIALS: Final = struct.Struct("3i")
 
 _log = get_logger("proxy.handover")
@@ -137,7 +128,7 @@ class Handover:
             return None
         if not isinstance(message, TakeOver):
             if not self._closed:
-                raise ProxyError("No new process is replacing this proxy yet.")
+                raise ProxyError(_TOO_EARLY)
             return await self._on_steering(message)
         if message.version != VERSION:
             raise HandoverFailed(
@@ -187,6 +178,7 @@ class Takeover:
             ) from error
 
         old_process = OldProcess(sock)
+        await old_process.check_release()
         state, descriptors = await old_process.hand_over(TakeOver(VERSION))
         return cls(old_process, state, descriptors)
 
@@ -218,6 +210,26 @@ class OldProcess:
         self._ended = asyncio.Event()
         self._pipe = MessagePipe(sock, ToPredecessor, _ignore, self._ended.set)
 
+    async def check_release(self) -> None:
+        """Raise `HandoverFailed` if the old process can't apply all kinds of change.
+
+        A proxy doesn't state its release. So we send the newest kind of change too early, and the
+        refusal shows whether the old process has understood it.
+        """
+        backend = Backend(name="", datacenter="", host="", port=1)
+        try:
+            async with asyncio.timeout(PROXY_HANDOVER_TIMEOUT):
+                await self._pipe.ask(Apply(UpdateBackend(backend, backend)))
+        except (TimeoutError, ChannelLost):
+            pass  # the next step fails in the same way, and reports it
+        except ProxyError as error:
+            if str(error) != _TOO_EARLY:
+                self.close()
+                raise HandoverFailed(
+                    "The running proxy is too old to hand over to this release: upgrade it to "
+                    "2.2.0 first, or stop it and start the new one without --take-over."
+                ) from error
+
     async def hand_over(self, question: TakeOver | Taken) -> Any:
         """Send one step of the handover, and return the old process's answer. Raises
         `HandoverFailed` if it refuses, ends or times out.
@@ -240,39 +252,6 @@ class OldProcess:
         """Return the old process's answer, or None if it has ended. The question is sent before
         this returns. Raises `ProxyError` if the old process refuses or answers late."""
         return self._answer(self._pipe.ask(question), max_wait)
-
-    def apply(self, change: Change, before: Configuration, now: Configuration) -> Awaitable[Any]:
-        """Apply a change to the old process's sessions. `before` and `now` are the configurations
-        before and after the change. Raises the same errors as `ask`.
-        """
-        known = for_sessions(change)
-        asked = None if known is None else self.ask(Apply(known))
-        return self._reconnect(asked, before.sealing, now.sealing)
-
-    async def _reconnect(
-        self,
-        asked: Awaitable[Any] | None,
-        before: SealingSettings | None,
-        now: SealingSettings | None,
-    ) -> None:
-        """Disconnect the old process's sessions whose encryption rules have changed.
-
-        The old process can't find all of these sessions itself. It may run an older version, so it
-        is not sent all encryption settings (see `for_sessions`).
-        """
-        if asked is not None:
-            await asked
-        if now == before or now is None:
-            return
-        sessions = await self.ask(ListSessions()) or []
-        changed = now.outdates(before or SealingSettings(), (one["vhost"] for one in sessions))
-        await asyncio.gather(
-            *(
-                self.ask(DoSession(one["id"], "disconnect_graceful"))
-                for one in sessions
-                if one["vhost"] in changed
-            )
-        )
 
     async def ended(self) -> None:
         await self._ended.wait()
@@ -297,24 +276,3 @@ class OldProcess:
 
 async def _ignore(_: Any, __: list[int]) -> None:
     """Ignore a message: the old process sends no requests."""
-
-
-def for_sessions(change: Change) -> Change | None:
-    """Return the form of `change` to send to the old process after a restart, or None.
-
-    The old process needs changes only for its remaining sessions, and may run an older version. So
-    settings that an older version may not know are removed. None means that nothing is left to
-    send.
-    """
-    match change:
-        case ReplaceAll(configuration):
-            sealing = configuration.sealing
-            if sealing is not None:
-                consume = tuple(replace(rule, other_vhosts=()) for rule in sealing.consume)
-                sealing = replace(sealing, strict=False, consume=consume)
-            return ReplaceAll(replace(configuration, statsd=None, sealing=sealing))
-        case SetConsumeRule(rule):
-            return SetConsumeRule(replace(rule, other_vhosts=()))
-        case SetSealingStrict() | RequireRules() | UpdateBackend():
-            return None
-    return change

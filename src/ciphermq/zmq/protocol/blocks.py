@@ -127,11 +127,6 @@ class PartsReader:
         self._had_block = False
 
     @property
-    def mid_block(self) -> bool:
-        """Whether a block has begun to arrive, and is not complete yet."""
-        return bool(self._size) or self._large is not None
-
-    @property
     def announced(self) -> int:
         """The declared size in bytes of the large message that is arriving, or 0 if none is."""
         return 0 if self._large is None else self._large.size

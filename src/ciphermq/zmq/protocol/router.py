@@ -92,10 +92,9 @@ class Peer:
         envelope: The ZeroMQ route to it: a frame for each hop.
         error: Why its session has ended; None while it is connected, or after a graceful end.
         entry: Internal: the router's record of its session.
-        token: Internal: not used.
     """
 
-    __slots__ = ("_unwanted_answer", "certificate", "client", "entry", "envelope", "error", "token")
+    __slots__ = ("_unwanted_answer", "certificate", "client", "entry", "envelope", "error")
 
     def __init__(self, client: str | None, certificate: bytes, envelope: Envelope) -> None:
         self.client = client
@@ -525,7 +524,7 @@ class RouterMachine:
         """End the session that a REQ socket had before its new one.
 
         A REQ has one session at a time, and normally sends a message that ends its former session.
-        But that message can be lost, and clients up to 2.0.0b5 don't send it.
+        But that message can be lost.
         """
         former = self._req_sessions.get((envelope, client))
         if former is not None:

@@ -136,7 +136,7 @@ class ScanLocks:
 
 
 def lock_name(queue: str, number: int) -> str:
-    """Return the name of one of a queue's locks. Servers of earlier releases know only number 0."""
+    """Return the name of one of a queue's locks."""
     name = _PREFIX + sha256(queue.encode()).hexdigest()[:32]
     return f"{name}.{number}" if number else name
 

@@ -37,7 +37,7 @@ from ciphermq.cluster.engine.tasks import EngineTasks
 from ciphermq.errors import Refused
 
 _NOTICE: Final = "claims "
-"""The prefix of the notices that carry a `_Report`. Older servers ignore such notices."""
+"""The prefix of the notices that carry a `_Report`."""
 _REPORT_INTERVAL: Final = 1.0
 """Seconds between two of a server's reports to the other servers."""
 _MAX_MISSED: Final = 5

@@ -42,8 +42,7 @@ class LostConsumers:
                 await self._correct_counts()
 
     async def _correct_counts(self) -> None:
-        # A pause of no queue does nothing, and servers of earlier releases answer it too. So in a
-        # healthy cluster this question is answered at once, even during an upgrade.
+        # A pause of no queue does nothing, so a healthy cluster answers this question at once.
         has_others = self._declarations.recent_counts(EXPIRED)[1] > 0
         live = None
         if has_others and (await self._roll_call.ask(PAUSE, [])).lost:

@@ -49,9 +49,9 @@ class QueuePausing:
             if self._node_check.lacks_majority:
                 raise Unavailable(NO_MAJORITY)
             raise PreconditionFailed(
-                f"queue {name!r} was not paused: a server of the cluster is older than 2.0.0b3, "
-                "and would go on delivering, or it does not answer. Upgrade all servers, and "
-                "check that most of RabbitMQ's nodes are running, and that none has an alarm"
+                f"queue {name!r} was not paused: a server of the cluster does not answer, and "
+                "would go on delivering. Check that most of RabbitMQ's nodes are running, and that "
+                "none has an alarm"
             )
         await self._topology.update_queue(name, {"paused": True})
         if not (await self._roll_call.ask(PAUSE, [name])).complete:
