@@ -503,7 +503,7 @@ class TlsFailed(TransportError):
 
 
 class ProtocolNotOffered(TransportError):
-    """The server does not speak cmq/2."""
+    """The server does not speak cmq/2, or runs a release that is too old for this client."""
 
 
 class ConnectionLost(TransportError):

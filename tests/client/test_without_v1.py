@@ -46,7 +46,7 @@ async def test_the_peers_name_the_missing_extension(
     def blocking() -> None:
         client = sync.connect(broker.url, identity=alice.identity)
         with client, pytest.raises(NotInstalled):
-            _ = client.onex
+            _ = client.v1
 
     await asyncio.to_thread(blocking)
 

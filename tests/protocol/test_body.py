@@ -257,9 +257,8 @@ def test_to_a_release_that_does_not_know_it_the_crl_is_a_header() -> None:
 def test_a_crl_that_does_not_fit_stays_out() -> None:
     full = OutgoingMessage(b"", {"a": "b" * (limits.MAX_PROPERTIES - 100)})
     assert Body.of([full]).with_crl(bytes(100)) is None
-    for most in (limits.COMMON_PLAINTEXT, limits.MAX_PLAINTEXT):
-        large = OutgoingMessage(bytes(most - 100))
-        assert Body.of([large]).with_crl(bytes(100)) is None
+    large = OutgoingMessage(bytes(limits.MAX_PLAINTEXT - 100))
+    assert Body.of([large]).with_crl(bytes(100)) is None
     mebibyte = OutgoingMessage(bytes(limits.MIB))
     assert Body.of([mebibyte]).with_crl(bytes(MAX_FORWARDED_CRL)) is not None
 

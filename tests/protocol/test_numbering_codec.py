@@ -144,9 +144,8 @@ def test_a_header_that_is_copied_from_another_batch_is_the_applications() -> Non
     [
         OutgoingMessage(b"", {str(n): "" for n in range(body.MAX_HEADERS)}),
         OutgoingMessage(b"", {"k": "v" * (limits.MAX_PROPERTIES - 9)}),
-        OutgoingMessage(bytes(limits.COMMON_PLAINTEXT - 19), {}),
     ],
-    ids=["headers", "properties", "size"],
+    ids=["headers", "properties"],
 )
 def test_a_message_at_a_limit_is_numbered_only_for_receipts(message: OutgoingMessage) -> None:
     plain = Body.of([message])

@@ -51,8 +51,6 @@ MAX_PROPERTIES: Final = 16 * KIB
 
 MAX_PLAINTEXT: Final = COMMON_PLAINTEXT + MAX_PROPERTIES + KIB
 """Maximum size of a batch's plaintext, chosen so that a message of 1 MiB fits with all its headers.
-A peer that doesn't announce support for this size, such as one of an earlier release, accepts only
-batches of up to `COMMON_PLAINTEXT`.
 """
 
 MAX_SEALED: Final = MAX_PLAINTEXT + 16 + MAX_HEADER_P + MAX_RECEIVERS * 1200 + MAX_CHAIN + 1024

@@ -206,8 +206,8 @@ class KeyRegistration:
         if known == record or replaced_keys.later_certificate(self._identity, known):
             return known
         if self._is_of_replaced_key(known):
-            # A broker of an older release demands a higher version. A thief of the replaced key
-            # could have chosen any version, so we outbid only what a clock can have given.
+            # A broker with `tls.dedicated_issuer` demands a higher version. A thief of the replaced
+            # key could have chosen any version, so we outbid only what a clock can have given.
             version = keyrecord.parse(known).record.version
             return self._successor(record, min(version, now_ms() + limits.CLOCK_SKEW * 1000))
         try:

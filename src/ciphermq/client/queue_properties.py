@@ -12,7 +12,7 @@ import msgspec
 from ciphermq._common import arguments
 from ciphermq.client.connection.retry import while_unavailable
 from ciphermq.client.context import ClientContext
-from ciphermq.errors import NotFound, Unavailable
+from ciphermq.errors import NotFound
 from ciphermq.protocol.cmq2 import frames
 from ciphermq.protocol.topology import QUEUE_PROPERTIES, QueueSpec
 
@@ -44,14 +44,8 @@ def _for_the_broker(name: str, value: object) -> object:
 
 
 async def update_queue(context: ClientContext, name: str, properties: Mapping[str, Any]) -> None:
-    """Send UPDATE, unless the broker is too old for it."""
+    """Send UPDATE, and remember it in case the broker loses its data."""
     connection = await context.connection.wait_connected(context.timeouts.request)
-    # An older broker doesn't know UPDATE. It would close the connection, which would interrupt
-    # everything else in flight.
-    if not connection.hello.takes_updates:
-        raise Unavailable(
-            f"this broker ({connection.hello.software}) can't update queues: upgrade it"
-        )
     members: dict[str, Any] = {"queue": name, "properties": in_milliseconds(properties)}
     update = partial(connection.request, frames.Update, **members)
     await while_unavailable(update, context.timeouts.request)
@@ -59,13 +53,8 @@ async def update_queue(context: ClientContext, name: str, properties: Mapping[st
 
 
 async def set_paused(context: ClientContext, name: str, *, paused: bool) -> None:
-    """Send PAUSE, unless the broker is too old for it."""
+    """Send PAUSE."""
     connection = await context.connection.wait_connected(context.timeouts.request)
-    if not connection.hello.takes_pauses:
-        raise Unavailable(
-            f"this broker ({connection.hello.software}) can't pause or resume queues: upgrade it, "
-            "and in a cluster all servers"
-        )
     pause = partial(connection.request, frames.Pause, queue=name, paused=paused)
     await while_unavailable(pause, context.timeouts.request)
 

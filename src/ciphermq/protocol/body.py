@@ -205,10 +205,9 @@ class Body:
 
         The numbering must be the last header, so no header can be added afterwards.
 
-        Return None if older receivers would refuse the copy for its size or its number of headers.
+        Return None if the copy would exceed the limits on a message's headers or a batch's size.
         But a numbering that asks for receipts or marks resent messages can't be left out. Such a
-        numbering is added anyway, and `BatchTooLarge` is raised if the copy exceeds even the
-        current size limit.
+        numbering may exceed the limits on headers, and `BatchTooLarge` is raised for the size.
         """
         own = _first_properties(self.data, self.count)
         value = numbering_codec.encode(numbering, self.count)
@@ -229,12 +228,7 @@ class Body:
         """
         if headers > MAX_HEADERS or len(properties) > limits.MAX_PROPERTIES:
             return False
-        # Older receivers accept a plaintext of at most COMMON_PLAINTEXT bytes. Adding a header must
-        # not push a batch over that size. If the batch is over it already, only MAX_PLAINTEXT
-        # applies.
-        larger = len(self.data) > limits.COMMON_PLAINTEXT
-        most = limits.MAX_PLAINTEXT if larger else limits.COMMON_PLAINTEXT
-        return len(self.data) + len(properties) - len(own) <= most
+        return len(self.data) + len(properties) - len(own) <= limits.MAX_PLAINTEXT
 
     def _with_first(self, properties: bytes, layout: int) -> Body:
         body = Body.__new__(Body)

@@ -493,11 +493,6 @@ def read_header(data: Buffer) -> Header:
     return header
 
 
-def has_more_than(data: Buffer, plaintext: int) -> bool:
-    """Return whether the plaintext of the sealed batch `data` has more than `plaintext` bytes."""
-    return len(data) > plaintext and _HEAD.unpack_from(data)[3] > plaintext + TAG_SIZE
-
-
 def parse(data: Buffer) -> Envelope:
     """Split a batch into its parts. This checks the format, but verifies no signature."""
     len_p, len_wraps, len_body, len_chain, _ = _check_parts(data, len(data))

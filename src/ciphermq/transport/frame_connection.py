@@ -4,6 +4,7 @@ The connection ends in one of these ways, and `on_lost` gets the reason:
 
 - both sides sent CLOSE, which is no error;
 - the peer or the network ended it;
+- the peer runs an outdated release;
 - the peer broke the protocol, was silent, took too long to send a frame, or read nothing.
 """
 
@@ -13,7 +14,13 @@ from collections.abc import Callable
 from typing import Final
 
 from ciphermq._common import clock
-from ciphermq.errors import CipherMQError, ConnectionLost, refusal
+from ciphermq.errors import (
+    CipherMQError,
+    ConnectionLost,
+    PreconditionFailed,
+    ProtocolNotOffered,
+    refusal,
+)
 from ciphermq.protocol.cmq2.codec import encode
 from ciphermq.protocol.cmq2.frames import Close, Error, Frame, Hello, Ok, Ping, Reconnect
 from ciphermq.protocol.cmq2.machine import Cmq2Machine
@@ -21,6 +28,7 @@ from ciphermq.protocol.cmq2.rules import ConnectionState, Role
 from ciphermq.transport.message_connection import MessageConnection, OnLost, ignore
 from ciphermq.transport.tls_connection import TlsConnection
 from ciphermq.transport.tls_errors import where_to_look
+from ciphermq.version import OLDEST_PEER, __version__, outdated_release
 
 OnFrame = Callable[[Frame], None]
 
@@ -160,6 +168,9 @@ class FrameConnection(MessageConnection):
         if isinstance(frame, Ok) and frame.request == _OWN_REQUEST:
             return
         if isinstance(frame, Hello):
+            if release := outdated_release(frame.software):
+                self._refuse_outdated(release)
+                return
             self.hello = frame
         elif isinstance(frame, Close):
             if frame.code and self._reason is None:
@@ -168,6 +179,19 @@ class FrameConnection(MessageConnection):
         elif isinstance(frame, Error) and frame.request == _OWN_REQUEST and self._reason is None:
             self._reason = refusal(frame.code, frame.message)
         self._on_frame(frame)
+
+    def _refuse_outdated(self, release: str) -> None:
+        """End the connection, because the peer would ignore or misread some of our frames."""
+        oldest = ".".join(map(str, OLDEST_PEER))
+        advice = (
+            f"runs CipherMQ {release}, but CipherMQ {__version__} works only with {oldest} or "
+            "later: upgrade the"
+        )
+        if self.role is Role.SERVER:
+            # Every release's client shows the reason of a refusal, and ends its `connect` with it.
+            self.fail(PreconditionFailed(f"the client {advice} client"))
+        else:
+            self.abort(ProtocolNotOffered(f"the broker at {self.peer} {advice} broker"))
 
     def received(self) -> None:
         machine = self._machine

@@ -600,14 +600,12 @@ def test_a_server_of_a_cluster_may_lose_its_data_directory(server: Path) -> None
     asyncio.run(check_before_start(settings, config))
 
 
-def test_released_brokers_and_this_one_share_a_directory(
-    each_release: Path, tmp_path: Path
+def test_the_previous_broker_and_this_one_share_a_directory(
+    previous_release: Path, tmp_path: Path
 ) -> None:
     server = make_deployment(tmp_path).server_dir
     config = server / "config.toml"
-    env = environment(each_release)
-    if (each_release / "ciphermq" / "server" / "web.py").exists():
-        env["CIPHERMQ_HTTP__ADDRESS"] = ""
+    env = environment(previous_release) | {"CIPHERMQ_HTTP__ADDRESS": ""}
     released = [sys.executable, "-m", "ciphermq"]
 
     def run_released() -> None:

@@ -5,11 +5,10 @@ from __future__ import annotations
 import json
 import sys
 import uuid
-from typing import Any
 
 import pytest
 
-from ciphermq import Client, sync
+from ciphermq import sync
 from ciphermq._common import limits
 from ciphermq.cli.common.output import print_table
 from ciphermq.cli.main import run
@@ -60,19 +59,6 @@ def test_every_dead_letter_is_reached(dead_ids: list[str], capsys: Capture) -> N
         assert rest == (dead_ids[letters:], False)
     assert listed(capsys, "peek", "dead.bob", "-n", "1", "--all") == (dead_ids, False)
     assert listed(capsys, "dead", "show", "bob", "-n", "2") == (dead_ids[:2], True)
-
-
-def test_a_broker_that_ignores_the_start_is_reported(
-    dead_ids: list[str], capsys: Capture, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    ask = Client.ask
-
-    def without_start(client: Client, kind: Any, start: object, **members: Any) -> Any:
-        return ask(client, kind, **members)
-
-    monkeypatch.setattr(Client, "ask", without_start)
-    assert listed(capsys, "dead", "list", "bob", "--all") == (dead_ids[:3], True)
-    assert run(["dead", "list", "bob", "--skip", "1"]) != 0
 
 
 @pytest.mark.parametrize("columns", [2, 5, 11])

@@ -15,9 +15,8 @@ from ciphermq import Client, Outbox, sync
 from ciphermq.client.outbox.sqlite import sqlite_outbox as outboxes
 from ciphermq.client.sending.batching import Batcher, BatchItem
 from ciphermq.client.sending.outgoing import due_ms
-from ciphermq.errors import BadRequest, Unavailable, UsageError
+from ciphermq.errors import BadRequest, UsageError
 from ciphermq.protocol.message import Payload
-from ciphermq.server.engine.embedded import engine
 from support.queues.broker import Broker
 from support.queues.deployment import Deployment
 from support.queues.engines import client_only
@@ -127,26 +126,6 @@ async def test_send_many_and_the_blocking_client_can_delay_messages(
 
     await asyncio.to_thread(send)
     assert min((await received(broker, bob, *"abcde")).values()) >= 0.4
-
-
-@client_only
-async def test_an_older_broker_is_not_asked(
-    deployment: Deployment, broker: Broker, alice: Client, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    del deployment
-    sender = alice.sender("alice")
-    await alice.register_key()
-    await broker.stop()
-    guarantees = engine.Guarantees(True, True, True, True, True, payloads=True, delay=False)
-    monkeypatch.setattr(engine, "_GUARANTEES", guarantees)
-    waiting = asyncio.create_task(sender.send("before the connection", delay=5))
-    await asyncio.sleep(0)
-    await broker.start()
-    for attempt in (waiting, sender.send("x", delay=5), sender.send_many(["x"], delay=5)):
-        with pytest.raises(Unavailable, match="delay"):
-            await attempt
-    await sender.send("and the rest goes on")
-    await broker.holds("alice", 1, 0)
 
 
 async def test_the_broker_checks_times_itself(

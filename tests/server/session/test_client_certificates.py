@@ -91,7 +91,6 @@ async def test_senders_and_offline_receivers_are_reported(
     assert await metric(rig, "client_certificates_expiring", 1) == {"": 2}
     remaining = await metric(rig, "certificate_remaining_seconds")
     assert remaining["client_certificate"] == 5
-    assert await metric(rig, "certificate_days_left", 1) == remaining
     warnings = (await get(rig, "/view/overview")).json()["view"]["warnings"]
     assert ["renew sender`" in warnings[0], "renew receiver`" in warnings[1]] == [True, True]
     listed = (await get(rig, "/view/identities")).json()["view"]["tables"][0]["rows"]

@@ -32,7 +32,7 @@ def small_pages(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 async def by_offset(client: Client, what: str, prefix: str) -> list[dict[str, Any]]:
-    """List as released clients do."""
+    """List by offset."""
     rows: list[dict[str, Any]] = []
     while page := await client.ask(frames.List, what=what, prefix=prefix, offset=len(rows)):
         rows += page

@@ -80,7 +80,7 @@ async def test_the_metrics_tell_what_happened(start: Callable) -> None:
     syncs = found["ciphermq_journal_sync_seconds_count",]
     assert syncs == found["ciphermq_journal_sync_seconds_bucket", "+Inf"] > 3
     assert 0 < found["ciphermq_oldest_ready_seconds",] < 60
-    assert 0 < found["ciphermq_certificate_days_left", "certificate"] < 4000
+    assert 0 < found["ciphermq_certificate_remaining_seconds", "certificate"] < 4000 * 86_400
     assert found["ciphermq_disk_bytes",] > found["ciphermq_disk_free_bytes",] > 0
     named = {name for name, *_ in found}
     families = [*metrics.FAMILIES, *metrics.QUEUE_FAMILIES]

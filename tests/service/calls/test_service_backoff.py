@@ -77,7 +77,6 @@ class StoredPause:
     def __init__(self, where, monkeypatch):
         self.seconds = 0.0
         self.backoff = HandlerBackoff(lambda failures: failures * HOUR, "bill")
-        self.max_tries = 3
         self.is_delayed_job = False
         self._database = Service("billing", database=where)._database
         monkeypatch.setattr(attempt_counts, "now_ms", lambda: int((10**9 + self.seconds) * 1000))
@@ -91,9 +90,7 @@ class StoredPause:
         return self._database.update_history(ending).settlement
 
     def _history(self, copy):
-        origin = SimpleNamespace(
-            digest=bytes(8), carrier=None, batch_id=copy, max_tries=self.max_tries
-        )
+        origin = SimpleNamespace(digest=bytes(8), carrier=None, batch_id=copy, max_tries=3)
         message = SimpleNamespace(origin=origin, sender="shop", id="1")
         return MessageHistory(
             "billing", message, backoff=self.backoff, counts_first_call=self.is_delayed_job
@@ -159,13 +156,6 @@ def test_a_wrong_clock_makes_no_pause_longer_than_a_day(stored):
     assert stored.begin() == settlements.release(limits.DAY)
     stored.seconds = -30 * limits.DAY
     assert stored.begin() is None
-
-
-def test_a_broker_that_cannot_delay_gets_the_default_pauses_and_one_warning(stored, caplog):
-    stored.max_tries = None  # release 2.0.0a1 reports none
-    assert stored.fail() == settlements.release(1)
-    assert stored.begin() is None
-    assert len(caplog.records) == 1
 
 
 # --- whole services -----------------------------------------------------------------------------

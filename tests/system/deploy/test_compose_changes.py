@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from support.machine.faketime import needs_faketime
-from support.released import RELEASE_2_0
+from support.released import RELEASE_2_0, source_of
 from support.sql.postgres import required_binaries
 from support.user.pages import ROOT, commands, programs
 from support.waiting import until
@@ -181,11 +181,13 @@ def check_out_2_0(project: Project, source: Path) -> Path:
 
 
 @needs_faketime
-def test_the_volumes_and_a_backup_of_2_0_keep_working(project: Project, release_2_0: Path) -> None:
+def test_the_volumes_and_a_backup_of_2_0_keep_working(
+    project: Project, tmp_path_factory: pytest.TempPathFactory
+) -> None:
     psql = subprocess.check_output([required_binaries() / "psql", "--version"], text=True)
     if "(PostgreSQL) 14." in psql:
         pytest.skip("the stack of 2.0.0 has PostgreSQL 17, and uses a command that psql 14 lacks")
-    old_page = check_out_2_0(project, release_2_0)
+    old_page = check_out_2_0(project, source_of(RELEASE_2_0, tmp_path_factory))
     for line in commands(old_page, "Deploy"):
         project.type(line)
     project.assert_billed_once(1)

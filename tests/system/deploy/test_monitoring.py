@@ -123,9 +123,7 @@ def test_prometheus_reads_a_broker_and_answers_every_query(tmp_path: Path) -> No
             bob.register_key()
             bob.sender("bob").send_many([b"x"] * 7)
         page = httpx.get(f"http://127.0.0.1:{port}/metrics", timeout=30).content
-        assert lint(page) == {"ciphermq_certificate_days_left"}, (
-            "only that name stays for existing queries"
-        )
+        assert not lint(page)
         targets = {"ciphermq": f"127.0.0.1:{port}"}
         with prometheus(tmp_path, targets, RULES) as server:
             server.until(

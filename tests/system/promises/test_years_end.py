@@ -16,8 +16,6 @@ from ciphermq.client.identity import files
 from ciphermq.testing.processes import CommandProcess, TemporaryDeployment, free_port
 from ciphermq.version import __version__
 from support.machine.faketime import LIBRARY, needs_faketime
-from support.released import RELEASES
-from support.security.self_renewal import enrolled_deployment
 
 pytestmark = pytest.mark.extended
 
@@ -110,47 +108,18 @@ def test_a_years_end_passes_without_a_restart(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 def test_a_released_client_works_with_a_renewing_deployment(
-    tmp_path: Path, each_release: Path
+    tmp_path: Path, previous_release: Path
 ) -> None:
-    old = {"PYTHONPATH": str(each_release)}
+    old = {"PYTHONPATH": str(previous_release)}
     with TemporaryDeployment(tmp_path / "stage", ["bob"], port=free_port()) as stage:
         enrol(stage)
         home = str(stage.deployment.home)
-        for words in (["ca", "usage", "old"], ["identity", "renew", "bob"]):  # for 2.0.0a1
-            assert run([*words, "--home", home]) == 0
         stage.broker()
         assert run(["ca", "renew", "--home", home]) == 0
         stage.register("bob")
-        # The first two releases print the installed package's version, whichever code runs.
-        if not any(commit in str(each_release) for commit in RELEASES[:2]):
-            version = stage.start("version", "--version", settings=old)
-            assert version.wait_for(r"ciphermq (\S+)\n", TIMEOUT)[1] != __version__
+        version = stage.start("version", "--version", settings=old)
+        assert version.wait_for(r"ciphermq (\S+)\n", TIMEOUT)[1] != __version__
         (text := tmp_path / "text").write_text("hello\n")
         sender = stage.start("sender", "send", "bob", str(text), identity="bob", settings=old)
         assert sender.wait(TIMEOUT) == 0, sender.output
         stage.start("receiver", "receive", identity="bob", settings=old).wait_for("hello", TIMEOUT)
-
-
-@pytest.mark.slow
-def test_a_released_server_serves_a_client_that_is_due(
-    tmp_path: Path, release_b1: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
-    made = enrolled_deployment(tmp_path, ["bob"], days_ago=21)
-    made.config.write_text("[storage]\nreserve_mb = 1.0\n")
-    port = free_port()
-    url, settings = f"cmq://localhost:{port}", {"CIPHERMQ_SERVER__ADDRESS": f"127.0.0.1:{port}"}
-    server = CommandProcess(
-        "server",
-        ["server", "--config", str(made.config)],
-        log=tmp_path / "log",
-        environment={"PYTHONPATH": str(release_b1), **settings},
-    )
-    try:
-        server.wait_for("ciphermq ready on", TIMEOUT)
-        where = ["--home", str(made.home), "--url", url]
-        assert run(["keys", "renew", "--identity", "bob", *where]) == 0
-        capsys.readouterr()
-        assert run(["ca", "renew", *where]) == 1
-        assert "upgrade it" in capsys.readouterr().err
-    finally:
-        server.kill()

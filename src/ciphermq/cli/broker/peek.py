@@ -13,7 +13,7 @@ from ciphermq.cli.common.connecting import administer
 from ciphermq.cli.common.connection_options import ConnectionOptions, with_administration
 from ciphermq.cli.common.options import JsonOption
 from ciphermq.cli.common.output import moment, print_json, print_note, print_table
-from ciphermq.errors import NotFound, Unavailable
+from ciphermq.errors import NotFound
 
 if TYPE_CHECKING:
     from ciphermq.client.client import Client
@@ -89,8 +89,6 @@ async def _read_pages(
         page = await client.ask(Peek, again=True, queue=queue, batches=wanted, start=start)
         if not page:
             return rows, ""
-        if "next" not in page[0]:
-            break
         # --count and --skip count batches, but a batch has several rows if its messages became dead
         # letters for different reasons. So don't count rows. Use the position in the queue that the
         # broker sends with each row, whose first part counts batches.
@@ -99,12 +97,6 @@ async def _read_pages(
                 return rows, more
             rows.append(row)
             start = tuple(row["next"])
-    too_old = f"this broker lists only a queue's first {limits.MAX_PEEK} batches: upgrade it"
-    if any(start):
-        raise Unavailable(too_old)
-    if len(page) > most:
-        return page[:most], f"there are more batches than these {most}: use --all or --count"
-    return page, f"there may be more, but {too_old}" if len(page) == wanted else ""
 
 
 def peek_batches(

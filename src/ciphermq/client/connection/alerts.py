@@ -35,7 +35,7 @@ class ClientAlerts:
         """Send the active alerts, unless they were already sent on `connection`. Never raises."""
         names = [name for name, active in self._active.items() if active]
         last, known = self._reported
-        if connection.hello.takes_alerts and names != (known if last is connection else []):
+        if names != (known if last is connection else []):
             with suppress(CipherMQError):
                 await connection.request(frames.Alerts, names=names)
                 self._reported = connection, names

@@ -194,9 +194,6 @@ class StoreChanges:
         elif not self.wants(what):
             return False
         else:
-            if what.kind is frames.Update and not connection.hello.takes_updates:
-                # A server that doesn't know UPDATE would close the connection.
-                raise Unavailable("this server is too old")
             await connection.request(what.kind, **self._made[what])
         return True
 

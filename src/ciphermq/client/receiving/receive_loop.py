@@ -229,20 +229,13 @@ class ReceiveLoop:
         if self.source.stopping:
             await asyncio.sleep(_CLOSE_LINGER)
         # Suspend the consumer first, or the broker would deliver the requeued messages here again.
-        if not feed.counts_every_nack:
-            feed.suspend(final=self.source.stopping)
+        feed.suspend(final=self.source.stopping)
         while True:
             busy = feed.suspending or self._moving or self._arrivals.fetching
             if not busy and lock.acquire(blocking=False):
                 break
             await asyncio.sleep(RETRY_INTERVAL)
         try:
-            if feed.counts_every_nack:
-                # This broker counts every requeue as an attempt. So we keep the prefetched messages
-                # here. Otherwise the repeated pauses during an outage would use up their attempts,
-                # and make them all dead letters.
-                self.buffer.requeue_put_back()
-                return
             kept = set() if self.source.stopping else feed.transient_batches()
 
             def keeps(origin: DeliveryInfo) -> bool:

@@ -159,8 +159,6 @@ class OrderedPublisher:
             self._loop.call_soon(self.close)
             return batch
         self._window.add(batch)
-        if self._window.obstacle(batch) is not None:
-            self._loop.call_soon(self._check_obstacles)
         self._send_next()
         return batch
 
@@ -317,24 +315,8 @@ class OrderedPublisher:
         if self._next is not None and self._window.settled:
             self._current, self._next = self._next, None
             hello = self._current.hello
-            self._window.connect(
-                hello.max_publish_window or limits.MAX_PUBLISH_WINDOW,
-                delays=hello.guarantees.get("delay", False),
-                max_plaintext=hello.max_plaintext or limits.COMMON_PLAINTEXT,
-            )
-            self._check_obstacles()
+            self._window.connect(hello.max_publish_window or limits.MAX_PUBLISH_WINDOW)
         self._send_next()
-
-    def _check_obstacles(self) -> None:
-        """Fail the batches that need a feature which the connected broker is too old to have."""
-        connection = self._current
-        if connection is None:
-            return
-        for batch in list(self._waiting):
-            if (obstacle := self._window.obstacle(batch)) is not None:
-                kind, reason = obstacle
-                which = f"the broker ({connection.peer}) runs an older version, which {reason}"
-                self.abandon(batch, self._final_error(batch, kind(which)))
 
     def _final_error(self, batch: InFlightBatch, error: CipherMQError) -> CipherMQError:
         """Return the error to report for a batch that has finally failed with `error`.

@@ -25,12 +25,9 @@ from dataclasses import dataclass, field
 from itertools import chain
 from typing import Final, NamedTuple
 
-from ciphermq._common import limits
 from ciphermq.client.connection.backoff import Backoff
 from ciphermq.errors import (
     AfterRefusal,
-    BatchTooLarge,
-    CipherMQError,
     NoSpace,
     QueueFull,
     Refused,
@@ -38,7 +35,6 @@ from ciphermq.errors import (
     Unavailable,
     UsageError,
 )
-from ciphermq.protocol.envelope import has_more_than
 
 TEMPORARY: Final = (QueueFull, NoSpace, Unavailable)
 """Refusals after which the same batch may be accepted later."""
@@ -112,8 +108,6 @@ class PublishWindow:
         flight have been answered.
         """
         self._restart = False
-        self._delays = True
-        self._max_plaintext = limits.MAX_PLAINTEXT
         self._refused_streams: dict[Hashable, _RefusedStream] = {}
         self._rng = rng
 
@@ -150,38 +144,16 @@ class PublishWindow:
 
     # --- connections ------------------------------------------------------------------------
 
-    def connect(
-        self,
-        max_unconfirmed: int,
-        *,
-        delays: bool = True,
-        max_plaintext: int = limits.MAX_PLAINTEXT,
-    ) -> None:
+    def connect(self, max_unconfirmed: int) -> None:
         """Start on a new connection, whose publish numbers begin at 1.
 
-        The arguments describe the server: how many unconfirmed batches it allows, whether it can
-        delay batches, and the size of the largest batch that it accepts.
+        `max_unconfirmed` is the server's limit on unconfirmed batches.
         """
         if self._sent:
             raise UsageError("the old connection's batches are neither answered nor lost")
         self._limit = max(1, min(self._max_unconfirmed, max_unconfirmed))
         self._next_seq = 1
         self._refused = self._restart = False
-        self._delays, self._max_plaintext = delays, max_plaintext
-
-    def obstacle(self, batch: InFlightBatch) -> tuple[type[CipherMQError], str] | None:
-        """Return an error type and a reason if the server is too old for `batch`, or else None.
-
-        Such a batch is not sent.
-        """
-        if batch.due_ms and not self._delays:
-            return Unavailable, "can't delay messages: upgrade it, or send without a delay"
-        if has_more_than(batch.sealed, self._max_plaintext):
-            return BatchTooLarge, (
-                f"takes {self._max_plaintext} bytes at most with headers and framing: upgrade it, "
-                "or send less at a time"
-            )
-        return None
 
     def pause(self) -> None:
         """Send nothing more on this connection; answers still arrive."""
@@ -208,8 +180,6 @@ class PublishWindow:
         for index, batch in enumerate(self.waiting):
             refused = self._refused_streams.get(batch.stream)
             if refused is not None and now < refused.until:
-                continue
-            if self.obstacle(batch) is not None:
                 continue
             del self.waiting[index]
             publish = NextPublish(self._next_seq, self._restart, batch)

@@ -66,7 +66,7 @@ async def find_page(
             rows.append(row)
             if len(rows) == limits.MAX_LISTING:
                 break
-        # The search is long after an older client's large offset, or for a rule that begins with
+        # The search is long after a large offset, or for a rule that begins with
         # `*`, so let other work run. But a client that asks for sealing times deletes keys by the
         # answer, and must not miss a dead-letter queue that is created meanwhile.
         if count % limits.MAX_LISTING == 0 and frame.sealed_since_ms is None:

@@ -6,7 +6,7 @@ closes its connections, and treats new connections as follows.
 If the client's HELLO says that it has other servers to try, the connection is refused. Any other
 connection is accepted, since operators need the STATUS request. But once that client asks for a
 queue, the server waits briefly and then closes the connection. The wait keeps clients from
-reconnecting in a tight loop, either because all servers are cut off, or because an older client
+reconnecting in a tight loop, either because all servers are cut off, or because a client
 keeps picking this server at random.
 
 A server that can't reach the catalog still serves most requests, and may be a client's only
@@ -64,9 +64,8 @@ class ClientFailover:
     def _close_delay(self) -> float | None:
         """Return how long to wait before closing a connection, or None if there is no outage.
 
-        The delay is short at the beginning of an outage. A client of an older release picks a
-        server at random each time, and may hit this one again. The short delay lets it make about
-        ten attempts in five seconds.
+        The delay is short at the beginning of an outage. A client that picks a server at random
+        may hit this one again, and can so make about ten attempts in five seconds.
         """
         if self._outage_since is None or self._health.outage() is None:
             return None

@@ -164,7 +164,7 @@ class ForgedAnswers(Tricks):
             "guarantees": ({}, dict.fromkeys(frame.guarantees, False)),
             "client": ("", "admin", "\x1b[2J"),
             "takes_crls": ({}, dict.fromkeys(frame.takes_crls, -1)),
-            "takes_updates": (False,),
+            "software": ("", "ciphermq/2.1.0"),
             "store_id": ("", "another", "\x1b[2J" * 1000),
             "awaits_records": (True,),
         }

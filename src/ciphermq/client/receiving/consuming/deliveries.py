@@ -82,11 +82,9 @@ class ConsumerDeliveries:
         `switches` shows none.
         """
         self.broker_started_ms = 0
-        """When the broker last started, or 0 if an older broker has not reported it."""
+        """When the broker last started."""
         self.started_ms = 0
-        """When the consumer started, by the broker's clock, or 0 if an older broker has not
-        reported it.
-        """
+        """When the consumer started, by the broker's clock."""
         self.had_delivery = False
         self._on_started = on_started
         self._ack_timeout_ms: int | None = None
@@ -230,9 +228,8 @@ class ConsumerDeliveries:
         # renew any stored message.
         for tag in sorted(self.held):
             self.connection.ack(tag, _NO_MESSAGES)
-            if self._ack_timeout_ms is not None and tag > self._settled_tag:
-                # With a newer broker, renewing this delivery also renews all later ones, so we can
-                # stop here. We recognise a newer broker because it reports the ack timeout.
+            if tag > self._settled_tag:
+                # Renewing this delivery also renews all later ones.
                 break
 
     def set_prefetch(self, prefetch: int) -> None:
@@ -331,8 +328,7 @@ class BrokerDelivery:
             receipt = None if self.ack_gate is None else self.ack_gate()
             self._must_list_messages |= receipt is not None
             # After a nack, list the acked messages instead of using the short form "all that is
-            # left". Older brokers ignore a nack that comes after the ack timeout, and would then
-            # ack the nacked messages too.
+            # left". If the nack has had no effect, the short form would ack its messages too.
             named = bitmap.encode(bits, self.count) if self._nacked else self._encoded(bits)
             if receipt is None:
                 connection.ack(self.tag, named, linger=consumer.next_linger())
@@ -355,10 +351,7 @@ class BrokerDelivery:
             self._consumer.settled(self, bits.bit_count())
 
     def requeue_later(self, bits: Bitmap, *, delay: float | None, tried: bool) -> None:
-        """Return these messages to the queue.
-
-        An older broker that doesn't support delays treats this as a plain nack.
-        """
+        """Return these messages to the queue."""
         bits &= self.live
         if bits:
             self.live ^= bits

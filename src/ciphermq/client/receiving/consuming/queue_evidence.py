@@ -141,7 +141,7 @@ class QueueEvidence:
         if (consumer := self._live_consumer()) is not None:
             row = await _queue_row(consumer.connection, self.queue)
             # The broker's row omits properties that have their default values.
-            if row and consumer.max_tries is not None:
+            if row:
                 self.max_tries = max(_number(row, "max_tries"), 0) or limits.MAX_TRIES
 
     async def has_other_consumers(self) -> bool:
@@ -197,8 +197,6 @@ async def _list(connection: BrokerConnection, what: str, queue: str) -> list[dic
 
 async def _queue_row(connection: BrokerConnection, queue: str) -> dict[str, Any]:
     rows = await _list(connection, "queues", queue)
-    # An older broker ignores `exact`, and lists all queues with this prefix in order. So ours is
-    # the first.
     return rows[0] if rows and rows[0].get("name") == queue else {}
 
 

@@ -151,11 +151,7 @@ class SiblingSubscription(QueueSubscription):
             [self, *self._siblings.reading],
             key=lambda each: (not each._withdrawn, each._route.fit(delivery), not each._suspended),
         )
-        if (
-            reader.hung
-            and reader is not self
-            and not (delivery.transient or self.counts_every_nack)
-        ):
+        if reader.hung and reader is not self and not delivery.transient:
             delivery.requeue_later(delivery.live, delay=_HUNG_DELAY, tried=False)
             return
         delivery.reader = reader
