@@ -1,4 +1,4 @@
-"""A value that only doesn't fit its annotation is sent whole, with one warning for its field."""
+"""A value that doesn't fit its annotation is sent, unless it would arrive without some fields."""
 
 import json
 from dataclasses import dataclass, make_dataclass
@@ -81,14 +81,8 @@ LOOSE = {
     "another literal": (Literal["a"], "s3cret", REJECTED),
     "a broken constraint": (Annotated[int, msgspec.Meta(gt=0)], 0, REJECTED),
     "None in a list": (list[Person], [MEMBER, None], REJECTED),
-    "a subclass": (Person, MEMBER, PERSON),
-    "an optional subclass": (Person | None, MEMBER, PERSON),
-    "a subclass in a union": (Person | int, MEMBER, PERSON),
-    "a subclass in a dict": (dict[str, list[Person]], {"a": [MEMBER]}, {"a": [PERSON]}),
-    "a subclass in a set": (frozenset[Person], frozenset({MEMBER}), {PERSON}),
-    "a subclass of a model": (Paid, DISPUTED, Paid(id=1)),
-    "a dict for a class": (Person, {"name": "s3cret", "level": 3}, PERSON),
-    "an undeclared key": (Named, {"name": "a", "s3cret": 1}, {"name": "a"}),
+    "a subclass without further fields": (Paid, Printable(id=1), Paid(id=1)),
+    "a dict for a class": (Person, {"name": "s3cret"}, PERSON),
     "another spelling": (UUID, UUID(int=255).hex, UUID(int=255)),
     "duplicates for a set": (set[int], [1, 1], {1}),
     "base64 for bytes": (bytes, "YQ==", b"a"),
@@ -96,7 +90,21 @@ LOOSE = {
 each_loose = pytest.mark.parametrize(("annotation", "value", "typed"), LOOSE.values(), ids=LOOSE)
 
 # The annotation and the value.
+LOSING = {
+    "a subclass": (Person, MEMBER),
+    "an optional subclass": (Person | None, MEMBER),
+    "a subclass in a union": (Person | int, MEMBER),
+    "a subclass in a dict": (dict[str, list[Person]], {"a": [PERSON, MEMBER]}),
+    "a subclass in a set": (frozenset[Person], frozenset({MEMBER})),
+    "a subclass in a list for a set": (frozenset[Person], [MEMBER, MEMBER]),
+    "a subclass of a model": (Paid, DISPUTED),
+    "a dict for a class": (Person, {"name": "s3cret", "s3cret": 3}),
+    "a subclass in a dict for a class": (Box[Person], {"inside": MEMBER}),
+    "an undeclared key": (Named, {"name": "a", "s3cret": 1}),
+    "a class for a TypedDict": (Named, PERSON),
+}
 CHANGED = [
+    (Person, MEMBER),
     (Price, Price(5)),
     (Price, Discounted(5)),
     (UUID | str, str(UUID(int=1))),
@@ -123,27 +131,30 @@ def read(annotation, data):
         return REJECTED
 
 
-def warned_fields(caplog):
-    words = caplog.text.split()
-    return [word.removeprefix("field=") for word in words if word.startswith("field=")]
+@pytest.mark.parametrize(("annotation", "value"), LOSING.values(), ids=LOSING)
+def test_a_value_that_would_lose_fields_is_refused(annotation, value):
+    for cls in holders(it=annotation):
+        inner = cls(value)
+        outer = make_dataclass("Outer", [("all", list[cls])])([inner])
+        for sent in (outer, inner, {"a": [inner]}, Box(inner)):
+            with pytest.raises(UsageError, match=r"\.it\b") as raised:
+                encode(sent)
+            assert "s3cret" not in str(raised.value)
 
 
 @each_loose
-def test_a_loose_value_is_sent_whole_and_warned_of_once(annotation, value, typed, caplog):
+def test_a_loose_value_is_sent_whole(annotation, value, typed):
     for cls in holders(a=annotation, b=annotation):
-        caplog.clear()
         inner = cls(value, value)
         outer = make_dataclass("Outer", [("all", list[cls])])([inner])
         for sent in (outer, inner, {"a": [inner]}, Box(inner)):
             whole = msgspec.json.encode(sent, enc_hook=pydantic.BaseModel.model_dump)
             assert encode(sent)[0] == whole
-            assert warned_fields(caplog) == ["Holder.a", "Holder.b"]
-        assert "s3cret" not in caplog.text
         assert getattr(read(cls, encode(inner)[0]), "a", REJECTED) == typed
 
 
 @each_loose
-def test_a_loose_value_hides_no_change_beside_it(annotation, value, typed, caplog):
+def test_a_loose_value_hides_no_change_beside_it(annotation, value, typed):
     for other_annotation, other in CHANGED:
         cls = make_dataclass("Holder", [("loose", annotation), ("other", other_annotation)])
         with pytest.raises(UsageError):
@@ -152,7 +163,6 @@ def test_a_loose_value_hides_no_change_beside_it(annotation, value, typed, caplo
     cls = make_dataclass("Holder", [("loose", annotation), ("cents", Any)], namespace=hook)
     with pytest.raises(UsageError, match="cents"):
         encode(cls(value, 5))
-    assert warned_fields(caplog) == []
 
 
 def test_a_loose_value_that_a_hook_changes_is_refused():
@@ -169,7 +179,7 @@ def test_a_loose_value_that_a_hook_changes_is_refused():
     assert value.tags == [None, "x"]
 
 
-def test_a_value_whose_hook_cant_run_twice_is_sent(caplog):
+def test_a_value_whose_hook_cant_run_twice_is_sent():
     @dataclass
     class Visit:
         day: date
@@ -178,7 +188,6 @@ def test_a_value_whose_hook_cant_run_twice_is_sent(caplog):
             self.day = date.fromisoformat(self.day)
 
     assert encode(Visit("2030-01-31"))[0] == b'{"day":"2030-01-31"}'
-    assert warned_fields(caplog) == ["Visit"]
 
 
 @pytest.mark.parametrize(
@@ -193,8 +202,8 @@ def test_a_subclass_in_a_model_is_sent_if_its_json_is_whole(annotation, value):
 def test_a_handler_with_a_wider_class_gets_every_value(file, broker, shop):
     names = ("note", "id", "price", "who")
     narrow = make_dataclass("Order", zip(names, (str, int, float, Person), strict=True))
-    wide = make_dataclass("Order", zip(names, (str | None, str, Decimal, Member), strict=True))
-    values = (None, "2", Decimal("1.10"), MEMBER)
+    wide = make_dataclass("Order", zip(names, (str | None, str, Decimal, Person), strict=True))
+    values = (None, "2", Decimal("1.10"), PERSON)
     billing = Service("billing", database=file)
     got = []
 
@@ -209,20 +218,18 @@ def test_a_handler_with_a_wider_class_gets_every_value(file, broker, shop):
     assert got == [wide(*values)]
 
 
-def test_a_loose_value_is_sent_beside_an_object_in_a_field_of_type_any(caplog):
+def test_a_loose_value_is_sent_beside_an_object_in_a_field_of_type_any():
     cls = make_dataclass("Holder", [("person", Person), ("extra", dict[str, Any])])
-    data, _ = encode(cls(MEMBER, {"a": PERSON}))
+    data, _ = encode(cls({"name": "s3cret"}, {"a": PERSON}))
     assert read(cls, data) == cls(PERSON, {"a": {"name": "s3cret", "title": ""}})
-    assert warned_fields(caplog) == ["Holder.person"]
 
 
-def test_a_loose_value_of_a_plain_dataclass_is_sent_inside_a_model(caplog):
+def test_a_loose_value_of_a_plain_dataclass_is_sent_inside_a_model():
     """pydantic doesn't convert the fields of a dataclass's instance that it is given."""
     inner = make_dataclass("Inner", [("id", int), ("at", datetime)])
     model = pydantic.create_model("Model", inner=(inner, ...))
     data, _ = encode(model(inner=inner("7", date(2030, 1, 31))))
     assert read(model, data).inner == inner(7, datetime(2030, 1, 31))  # noqa: DTZ001
-    assert warned_fields(caplog) == ["Inner.id", "Inner.at"]
 
     hooked = pydantic.create_model("Hooked", inner=(inner, ...), price=(Price, ...))
     with pytest.raises(UsageError, match="cents"):

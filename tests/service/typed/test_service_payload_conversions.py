@@ -121,9 +121,10 @@ def test_a_change_is_refused_and_leaves_the_value_alone(value, cause):
     assert content(value) == before
 
 
-def test_a_value_that_names_its_type_argument_is_checked_by_it(caplog):
-    encode(Box[Base](Sub(1)))
-    assert "Sub arrives as Base" in caplog.text
+def test_a_value_that_names_its_type_argument_is_checked_by_it():
+    wider = make_dataclass("Wider", [("discount", int)], bases=(Base,), frozen=True)
+    with pytest.raises(UsageError, match="discount"):
+        encode(Box[Base](wider(1, 30)))
 
 
 def test_a_field_that_each_instance_makes_for_itself_is_not_compared():

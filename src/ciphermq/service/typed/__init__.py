@@ -10,8 +10,7 @@ into a value.
 - `unions`: a tag, which is a field with a constant value, decides between a union's classes.
   Without a tag, exactly one class must fit.
 - `comparing`: what counts as the same value.
-- `loose_fields`: a value whose only fault is that it doesn't fit its annotation is sent, with a
-  warning.
+- `loose_fields`: a value that doesn't fit its annotation is sent if all of its data arrives.
 - `misfits`: an error quotes only names from the application's code, never the payload.
 - `documents`: splits JSON into parts without changing their text.
 """

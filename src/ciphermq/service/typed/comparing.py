@@ -100,18 +100,16 @@ class Comparison:
     def _of_other_record(self, sent: Any, got: Any, shape: TypeShape) -> Misfit | None:
         return _other_class(sent, got)
 
-    def _of_extra(self, sent: Any, got: Any) -> Misfit | None:
-        arrived = getattr(got, "__pydantic_extra__", None) or {}
-        return self.of(sent.__pydantic_extra__, arrived, class_shape(dict))
-
     def _of_field(
         self, sent: Any, got: Any, shape: TypeShape, record: TypeShape, name: str
     ) -> Misfit | None:
         return self.of(sent, got, shape)
 
     def _of_fields(self, sent: Any, got: Any, record: TypeShape) -> Misfit | None:
-        if getattr(sent, "__pydantic_extra__", None) and (found := self._of_extra(sent, got)):
-            return found
+        if extra := getattr(sent, "__pydantic_extra__", None):
+            arrived = getattr(got, "__pydantic_extra__", None) or {}
+            if found := self.of(extra, arrived, class_shape(dict)):
+                return found
         try:
             if (get := record.scalar_fields) is not None and get(sent) == get(got):
                 return None

@@ -2,8 +2,10 @@
 
 To check a value, this module reads its JSON back as a handler would, and compares the result with
 the original. A list or a dict has no annotation to go by, so each object in it is checked against
-the object's own class. A value whose only fault is that it doesn't fit its annotation is sent with
-a warning: see `loose_fields`.
+the object's own class.
+
+A value that its own class can't read, such as None for `str`, is sent. A handler that takes a dict
+gets all of it, and a handler that names the class rejects it, so nothing changes unnoticed.
 """
 
 from __future__ import annotations
@@ -13,7 +15,7 @@ import math
 import typing
 from collections.abc import Callable
 from contextlib import suppress
-from functools import lru_cache, partial
+from functools import lru_cache
 from typing import Any, Final
 
 import msgspec
@@ -22,8 +24,8 @@ from ciphermq.errors import UsageError
 from ciphermq.protocol.message import Payload
 from ciphermq.service.typed import pydantic_parts, records
 from ciphermq.service.typed.comparing import difference
-from ciphermq.service.typed.loose_fields import LooseComparison, LooseField
-from ciphermq.service.typed.misfits import Ambiguous, Misfit, misfit_of
+from ciphermq.service.typed.loose_fields import LooseComparison
+from ciphermq.service.typed.misfits import Ambiguous, Misfit
 from ciphermq.service.typed.reading import part_reader, reader_for, reads_laxly
 from ciphermq.service.typed.shapes import SCALARS, Kind, TypeShape, class_shape
 from ciphermq.service.typed.unions import TAG_REMEDY
@@ -34,8 +36,9 @@ _MASK: Final = b'"**********"'
 """The JSON that pydantic writes in place of a secret, such as a `SecretStr`."""
 
 _REMEDY: Final = (
-    "give each field a value of its annotated type, and check the class's aliases, serialisers, "
-    "validators and `__post_init__`: they run again when it arrives. Or send a dict"
+    "correct the annotation or the value (a subclass needs a union with a tag), and check the "
+    "class's aliases, serialisers, validators and `__post_init__`: they run again when it arrives. "
+    "Or send a dict"
 )
 
 
@@ -48,11 +51,10 @@ def encode(value: object) -> tuple[Payload, str | None]:
     if isinstance(value, str | bytes | bytearray | memoryview):
         return value, None
     name = type(value).__name__
-    loose: list[LooseField] = []
     try:
         data = write(value)
         _check_replacements(value, data)
-        _check_read_back(value, loose, data)
+        _check_read_back(value, data)
     except _NotPreserved as error:
         raise UsageError(f"this {name} would not arrive as it is: {error}") from None
     except (TypeError, ValueError, RecursionError, msgspec.EncodeError) as error:
@@ -62,8 +64,6 @@ def encode(value: object) -> tuple[Payload, str | None]:
             f"this {name} can't be sent as JSON{part}: send bytes, text, or a dataclass, "
             "msgspec or pydantic object whose fields JSON can hold"
         ) from error
-    for field in loose:
-        field.warn_once()
     return data, _JSON
 
 
@@ -97,11 +97,10 @@ def _find_replaced(value: Any, *, has_null: bool, has_mask: bool) -> None:
                 _find_replaced(part, has_null=has_null, has_mask=has_mask)
 
 
-def _check_read_back(value: Any, loose: list[LooseField], data: bytes | None = None) -> None:
+def _check_read_back(value: Any, data: bytes | None = None) -> None:
     """Raise `_NotPreserved` if reading the value's JSON back gives a different value.
 
-    Fields whose only fault is that their value doesn't fit their annotation are added to `loose`
-    instead. `data` is the value's JSON if the value is the whole payload, and otherwise None.
+    `data` is the value's JSON if the value is the whole payload, and otherwise None.
     """
     shape = class_shape(value.__class__)
     if shape.kind is Kind.RECORD and hasattr(value, "__orig_class__"):  # made as `Box[Order](...)`
@@ -114,13 +113,12 @@ def _check_read_back(value: Any, loose: list[LooseField], data: bytes | None = N
     if not is_named or (read := _reader(shape)) is None:
         for part in parts_of(value):
             if type(part) not in SCALARS:
-                _check_read_back(part, loose)
+                _check_read_back(part)
         return
     try:
-        got = read(value, data, loose)
+        got = read(value, data)
         if (found := difference(value, got, shape, write_part)) is not None:
-            comparison = LooseComparison(loose, partial(_check_read_back, loose=loose))
-            found = comparison.of(value, got, shape)
+            found = LooseComparison(_check_read_back).of(value, got, shape)
     except Misfit as misfit:
         found = misfit
     if found is not None:
@@ -129,7 +127,7 @@ def _check_read_back(value: Any, loose: list[LooseField], data: bytes | None = N
 
 
 @lru_cache(maxsize=1024)
-def _reader(shape: TypeShape) -> Callable[[Any, bytes | None, list[LooseField]], Any] | None:
+def _reader(shape: TypeShape) -> Callable[[Any, bytes | None], Any] | None:
     """Return a function that reads a value of this type back from its JSON.
 
     Return None if this type can't be read with validation. The caller then checks only the objects
@@ -140,32 +138,26 @@ def _reader(shape: TypeShape) -> Callable[[Any, bytes | None, list[LooseField]],
     try:
         if getattr(shape.annotation, "__parameters__", ()) and not shape.is_pydantic_class:
             _field_readers(shape)
-            return lambda value, _, loose: _read_by_fields(value, shape, loose)
+            return lambda value, _: _read_by_fields(value, shape)
         read_whole = reader_for(shape)
     except TypeError:
         return None
 
-    def read(value: Any, data: bytes | None, loose: list[LooseField]) -> Any:
+    def read(value: Any, data: bytes | None) -> Any:
         try:
             return read_whole(data or write_part(value))
         except Misfit as misfit:
-            # The JSON doesn't fit the class. To find the field at fault, the code below reads the
+            # The JSON doesn't fit the class. To check the other fields, the code below reads the
             # value again field by field. For a pydantic class we raise the error instead, because
             # pydantic writes according to the annotations, and so may already have left data out of
             # the JSON.
             is_whole = shape.kind is Kind.RECORD and not shape.is_pydantic_class
             if isinstance(misfit, Ambiguous) or not is_whole:
                 raise
-            problem = misfit.problem
-        known = len(loose)
-        got = value
-        # A `TypeError` means that the class can't be read field by field, because only pydantic can
-        # read it.
-        with suppress(TypeError):
-            got = _read_by_fields(value, shape, loose)
-        if len(loose) == known:
-            loose.append(LooseField(shape, "", problem))
-        return got
+        try:
+            return _read_by_fields(value, shape)
+        except TypeError:  # only pydantic can read this class, and not field by field
+            return value
 
     return read
 
@@ -187,7 +179,7 @@ def _field_readers(record: TypeShape) -> dict[str, Callable[[bytes], Any] | None
     }
 
 
-def _read_by_fields(value: Any, record: TypeShape, loose: list[LooseField]) -> Any:
+def _read_by_fields(value: Any, record: TypeShape) -> Any:
     """Rebuild the value from the JSON of each field, and run hooks such as `__post_init__`.
 
     If a field's JSON can't be read as the annotated type, the field's value is checked against the
@@ -197,29 +189,22 @@ def _read_by_fields(value: Any, record: TypeShape, loose: list[LooseField]) -> A
     values = {}
     for name, read in _field_readers(record).items():
         values[name] = part = getattr(value, name, msgspec.UNSET)
-        problem = None
         if read is not None and part is not msgspec.UNSET:
             try:
                 values[name] = read(write_part(part))
                 continue
             except Ambiguous as misfit:
                 raise misfit.inside(record, name) from None
-            except Misfit as misfit:
-                problem = misfit.problem
-        known = len(loose)
-        _check_read_back(part, loose)
-        # If the field's value contains an object whose own field was just reported, that inner
-        # field is the cause. So report this field only if nothing inside it was reported.
-        if problem is not None and len(loose) == known:
-            loose.append(LooseField(record, name, problem))
+            except Misfit:
+                pass
+        _check_read_back(part)
         # A hook such as `__post_init__` may change the field's value, so give it a copy and not the
         # sender's own object.
         if has_hooks:
             values[name] = _copy(part)
     try:
         return records.build(record.cls, values)
-    except Exception as error:  # noqa: BLE001 - `__post_init__` may raise anything
-        loose.append(LooseField(record, "", misfit_of(error, record).problem))
+    except Exception:  # noqa: BLE001 - `__post_init__` may raise anything
         return value
 
 
