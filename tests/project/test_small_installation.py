@@ -1,4 +1,4 @@
-"""A program that sends and receives with `cryptography` and `msgspec` alone."""
+"""A program that sends and receives with only the packages of the small installation."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ _WITHOUT_THE_REST = """\
 import re, sys
 from importlib import metadata
 
-kept = {"cryptography", "msgspec"}
+kept = {"cryptography", "msgspec", "tomli", "tomlkit", "webencodings"}
 wanted = [each for each in metadata.requires("ciphermq") if "extra" not in each]
 names = {re.match(r"[\\w-]+", each)[0] for each in wanted}
 modules = {"pynacl": "nacl", "python-pkcs11": "pkcs11", "pyzmq": "zmq"}

@@ -9,7 +9,6 @@ import errno
 import io
 import json
 import sys
-import tomllib
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -26,8 +25,7 @@ from support.machine.windows_rules import apply_rules
 
 Capture = pytest.CaptureFixture[str]
 
-WIDE = ["utf-16", "utf-16-le", "utf-16-be"]
-ENCODINGS = ["utf-8", "utf-8-sig", *WIDE]
+ENCODINGS = ["utf-8", "utf-8-sig", "utf-16"]
 
 
 @pytest.fixture(autouse=True)
@@ -67,9 +65,28 @@ def test_an_identity_is_requested_signed_and_moved(encoding: str) -> None:
             save_again(name, encoding)
 
 
-@pytest.mark.parametrize("encoding", WIDE)
-def test_utf16_lines_are_refused(broker: TemporaryBroker, capsys: Capture, encoding: str) -> None:
-    Path("lines").write_bytes("one\r\ntwo\r\n".encode(encoding))
+@pytest.mark.parametrize("encoding", ["utf-16-le", "utf-16-be", "utf-32"])
+@pytest.mark.parametrize(
+    ("name", "line"),
+    [
+        ("ciphermq/server/config.toml", "config check"),
+        ("ciphermq/ca/ca.crt", "ca status"),
+        ("bob/identity.toml", "identity import bob.signed --to bob"),
+        ("bob.request", "ca sign bob.request --name bob --replace"),
+        ("bob.signed", "identity import bob.signed --to bob"),
+    ],
+)
+def test_another_encoding_is_named(capsys: Capture, name: str, line: str, encoding: str) -> None:
+    assert run(["init", "--no-passphrase"]) == 0
+    assert run(["identity", "request", "bob", "--to", "bob", "--no-passphrase"]) == 0
+    assert run(["ca", "sign", "bob.request", "--name", "bob"]) == 0
+    save_again(name, encoding)
+    assert run(line.split()) != 0
+    assert "UTF-8" in capsys.readouterr().err
+
+
+def test_utf16_lines_are_refused(broker: TemporaryBroker, capsys: Capture) -> None:
+    Path("lines").write_bytes("one\r\ntwo\r\n".encode("utf-16"))
     broker.identity("bob")
     assert run(["send", "bob", "lines", "--identity", str(broker.identity("alice"))]) == 2
     said = capsys.readouterr().err
@@ -82,7 +99,7 @@ def test_utf16_lines_are_refused(broker: TemporaryBroker, capsys: Capture, encod
     [
         ("utf-8-sig", [], "byte order mark"),
         ("utf-16", ["--whole"], "UTF-16"),
-        ("utf-16-le", ["--whole", "--outbox", "outbox"], "UTF-16"),
+        ("UTF16", ["--whole", "--outbox", "outbox"], "UTF-16"),
         ("utf-8", [], ""),
     ],
 )
@@ -111,17 +128,7 @@ def test_a_file_that_has_no_positions_is_still_sent_whole(
     assert [message.payload for message in receiver.receiver(limit=1)] == [b"text"]
 
 
-def test_a_line_that_was_appended_in_utf16_is_named() -> None:
-    text = textfile.decode(b"[server]\n" + "port = 1\r\n".encode("utf-16-le"))
-    with pytest.raises(tomllib.TOMLDecodeError) as raised:
-        tomllib.loads(text)
-    assert "UTF-16" in textfile.toml_slip(text, raised.value)
-
-
-def test_on_linux_a_passphrase_keeps_its_zero_bytes(
-    monkeypatch: pytest.MonkeyPatch, capsys: Capture
-) -> None:
-    apply_rules(monkeypatch, of_windows=False)
+def test_a_passphrase_keeps_its_zero_bytes(capsys: Capture) -> None:
     Path("phrase").write_bytes("abc".encode("utf-16-le"))
     assert read_passphrase_file(Path("phrase")) == "a\0b\0c\0"
     assert "UTF-16" in capsys.readouterr().err
@@ -150,16 +157,11 @@ MIXED_PEM = {
 
 
 @pytest.mark.parametrize("case", MIXED_PEM)
-def test_no_block_of_a_pem_file_in_two_encodings_is_skipped_silently(case: str) -> None:
+@pytest.mark.parametrize("of_windows", [True, False])
+def test_no_block_of_a_pem_file_in_two_encodings_is_skipped_silently(
+    monkeypatch: pytest.MonkeyPatch, case: str, of_windows: bool
+) -> None:
+    apply_rules(monkeypatch, of_windows=of_windows)
     Path("crl.pem").write_bytes(MIXED_PEM[case])
     with pytest.raises(OSError, match="UTF-16"):
         textfile.read_pem(Path("crl.pem"))
-
-
-@pytest.mark.parametrize("case", MIXED_PEM)
-def test_on_linux_such_a_file_keeps_its_plain_blocks(
-    monkeypatch: pytest.MonkeyPatch, case: str
-) -> None:
-    apply_rules(monkeypatch, of_windows=False)
-    Path("crl.pem").write_bytes(MIXED_PEM[case])
-    assert textfile.read_pem(Path("crl.pem")) == MIXED_PEM[case]

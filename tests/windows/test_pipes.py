@@ -55,13 +55,11 @@ def test_a_character_outside_the_code_page_is_printed(tmp_path: Path) -> None:
 
 def test_the_suggested_conversion_writes_plain_utf8(tmp_path: Path) -> None:
     text = "zwölf → [12]\r\nend"
-    encodings = ["utf-8-sig", "utf-16", "utf-16-le", "utf-16-be"]
+    encodings = ["utf-8-sig", "utf-16"]
     for encoding in encodings:
         (tmp_path / encoding).write_bytes(text.encode(encoding))
     with PowerShells(tmp_path, {}) as terminals:
-        terminals.run(
-            "\n".join(textfile.conversion(each, each, f"{each}.new") for each in encodings)
-        )
+        terminals.run("\n".join(textfile.conversion(each, f"{each}.new") for each in encodings))
     assert {(tmp_path / f"{each}.new").read_bytes() for each in encodings} == {text.encode()}
 
 

@@ -17,12 +17,13 @@ installed distribution put its code into a process that holds private keys.
 
 from __future__ import annotations
 
-import tomllib
 from collections.abc import Mapping
 from functools import cache
 from importlib import import_module
 from pathlib import Path
 from typing import Final, Generic, TypeVar, cast
+
+import tomli
 
 from ciphermq._common import linux_only
 from ciphermq._common.installed import missing_extension, needing
@@ -80,6 +81,6 @@ def registrations() -> Mapping[str, Mapping[str, str]]:
     for manifest in sorted(Path(__file__).parents[1].glob(f"*/{_MANIFEST}")):
         if linux_only.is_refused(manifest.parent.name):
             continue
-        for seam, targets in tomllib.loads(manifest.read_text(encoding="utf-8")).items():
+        for seam, targets in tomli.loads(manifest.read_text(encoding="utf-8")).items():
             seams.setdefault(seam, {}).update(targets)
     return seams

@@ -1,8 +1,8 @@
 """Optional packages, and the error for one that is missing.
 
-`cryptography` and `msgspec` are enough to send and receive. Other packages are imported only when a
-feature needs them, inside a `needing` block. So the other features work without those packages, and
-an error names the one that is missing.
+The packages of the manual's minimal installation are enough to send and receive. Other packages are
+imported only when a feature needs them, inside a `needing` block. So the other features work
+without those packages, and an error names the one that is missing.
 """
 
 from __future__ import annotations

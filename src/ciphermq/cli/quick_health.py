@@ -9,9 +9,10 @@ from __future__ import annotations
 
 import os
 import socket
-import tomllib
 from pathlib import Path
 from typing import Final
+
+import tomli
 
 from ciphermq.cli.common import container
 
@@ -27,7 +28,7 @@ def ready_url() -> str | None:
     """Return the URL at which the broker of ``CIPHERMQ_HOME`` says it is ready, or else None."""
     try:
         config = Path(os.environ["CIPHERMQ_HOME"], "server", "config.toml")
-        values = tomllib.loads(config.read_bytes().decode("utf-8-sig"))
+        values = tomli.loads(config.read_bytes().decode("utf-8-sig"))
         broker = _address(values, "server")
         host, port = (_address(values, "http") or _DEFAULT_HTTP_ADDRESS).rsplit(":", 1)
         host = container.LOOPBACK_FOR_WILDCARD.get(host.strip("[]"), host.strip("[]"))

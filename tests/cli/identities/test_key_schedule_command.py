@@ -47,13 +47,13 @@ def test_schedule_keeps_the_files_comments(deployment: Deployment, end: str) -> 
     path = deployment.identity("alice") / "identity.toml"
     head = '# Ask Kim.\nname = "alice"  # the shop\nurl = ""\ncustody = "files"\n'
     head += 'suite = "X25519"\nserver_name = "a # b"\n'
-    section = "\n[rotation]  # by policy\nevery_days = {}  # daily\n{}# The end.\n"
-    path.write_text(head + section.format(1, ""), newline=end)
+    section = "\n[rotation]  # by policy\nevery_days = {}  # daily\n# The end.\n"
+    path.write_text(head + section.format(1), newline=end)
     assert run(["keys", "schedule", "--every", "2"]) == 0
     added = "offline_days = 14\nretention_days = 30\n"
-    assert path.read_text() == head + section.format(2, added)
+    assert path.read_text() == head + section.format(2) + added
     assert run(["keys", "schedule", "--off"]) == 0
-    assert path.read_text() == f"{head}\n# by policy\n# daily\n# The end.\n"
+    assert path.read_text() == f"{head}# by policy\n# daily\n# The end.\n"
 
 
 @pytest.mark.parametrize(

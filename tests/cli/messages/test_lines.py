@@ -6,12 +6,12 @@ import io
 from collections.abc import Iterable
 
 import pytest
-from hypothesis import given
+from hypothesis import assume, given
 from hypothesis import strategies as st
 
 from ciphermq._common import limits
 from ciphermq.cli.messages.lines import LONGEST_PAYLOAD, READ_SIZE, InputLines, read_whole
-from ciphermq.errors import BatchTooLarge
+from ciphermq.errors import BatchTooLarge, UsageError
 from ciphermq.protocol.body import Body
 
 
@@ -45,6 +45,7 @@ def all_of(lines: InputLines) -> list[bytes]:
 @given(st.lists(st.binary(max_size=40) | st.sampled_from([b"\n", b"\r\n", b"\r", b"a\nb"])))
 def test_lines_joined_are_the_input(writes: list[bytes]) -> None:
     whole = b"".join(writes)
+    assume(not whole.startswith((b"\xff\xfe", b"\xfe\xff")))
     found = all_of(InputLines(Pipe(writes)))
     assert b"".join(found) == whole
     assert found == io.BytesIO(whole).readlines()
@@ -89,11 +90,7 @@ def test_a_whole_input_is_one_message() -> None:
     assert pipe.bytes_read <= 2 * READ_SIZE
 
 
-def test_text_whose_line_ends_are_others_is_sent_with_a_warning(
-    capsys: pytest.CaptureFixture[str],
-) -> None:
-    data = "eins\nzwölf\n".encode("utf-16")
-    assert b"".join(all_of(InputLines(Pipe([data])))) == data
-    assert "UTF-16" in capsys.readouterr().err
-    all_of(InputLines(Pipe(["eins\nzwölf\n".encode("utf-8-sig")])))
-    assert not capsys.readouterr().err
+def test_utf16_text_is_refused() -> None:
+    with pytest.raises(UsageError, match="UTF-16"):
+        all_of(InputLines(Pipe(["eins\nzwölf\n".encode("utf-16")])))
+    assert len(all_of(InputLines(Pipe(["eins\nzwölf\n".encode("utf-8-sig")])))) == 2

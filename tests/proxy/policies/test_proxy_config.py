@@ -12,6 +12,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
+from ciphermq._common.toml_writing import toml_value
 from ciphermq.errors import ConfigError, ProxyError
 from ciphermq.proxy import config
 from ciphermq.proxy.changes import AddBackend, AddFarm, Map
@@ -91,7 +92,7 @@ _VALUES = st.recursive(
 )
 def test_any_tables_are_a_configuration_or_refused(tables: dict[str, object]) -> None:
     """Generate TOML of every shape, which random text would not produce."""
-    lines = (f"{name} = {config._value(value)}\n" for name, value in tables.items())
+    lines = (f"{name} = {toml_value(value)}\n" for name, value in tables.items())
     text = "".join(lines) if None not in _leaves(tables) else ""
     try:
         made = config.loads(text)

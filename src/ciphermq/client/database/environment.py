@@ -44,11 +44,12 @@ def defaults(service: str | None, *, libpq: bool) -> dict[str, tuple[str, str]]:
 def _service(name: str) -> dict[str, tuple[str, str]]:
     for path, required in _service_files():
         try:
-            text = textfile.read_config(path).decode("utf-8-sig", errors="replace")
+            data = textfile.read_config(path)
         except OSError as error:
             if not required and not os.path.exists(path):  # noqa: PTH110 - this one never raises
                 continue
             raise UsageError(f"the service file {path} can't be read: {error.strerror}") from None
+        text = data.decode(textfile.encoding_of(data), errors="replace")
         lines = [line.strip() for line in text.split("\n")]
         for at, line in enumerate(lines, 1):
             if line.startswith(f"[{name}]"):

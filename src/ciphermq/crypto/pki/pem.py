@@ -6,7 +6,8 @@ import base64
 import binascii
 import re
 
-from ciphermq.crypto.keystore.armour import armour, without_mark
+from ciphermq._common import textfile
+from ciphermq.crypto.keystore.armour import armour
 from ciphermq.errors import IdentityError
 
 
@@ -21,7 +22,7 @@ def blocks(label: str, text: bytes) -> tuple[bytes, ...]:
     try:
         return tuple(
             base64.b64decode(b"".join(body.split()), validate=True)
-            for body in re.findall(pattern, without_mark(text))
+            for body in re.findall(pattern, textfile.plain_pem(text))
         )
     except binascii.Error as error:
         raise IdentityError(f"a damaged {label.lower()} block: {error}") from error

@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-import json
-import re
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, Final
 
+from ciphermq._common.toml_writing import toml_value
 from ciphermq.server.settings.server import (
     ServerSettings,
     optional_sections,
@@ -36,9 +35,6 @@ _STRICT: Final[Mapping[tuple[str, str], object]] = {
 """Values that a new deployment gets although the defaults are more lenient. The defaults can't
 change, because they must keep older deployments working.
 """
-
-_BARE_KEY: Final = re.compile(r"[A-Za-z0-9_-]+")
-"""Matches a key that needs no quotes in TOML."""
 
 _HEAD: Final = """\
 # CipherMQ server. Relative paths are relative to this file; ~ and $NAME are replaced in them.
@@ -73,19 +69,7 @@ def render_settings(settings: ServerSettings) -> str:
 
 
 def _toml(value: Any) -> str:
-    """Encode `value` as TOML, which is like JSON except for tables."""
-    if value is None:
-        return '""'
-    if isinstance(value, dict):
-        return (
-            "{" + ", ".join(f"{_key(name)} = {_toml(each)}" for name, each in value.items()) + "}"
-        )
-    if isinstance(value, Address):
-        return _toml(str(value))
-    if isinstance(value, list | tuple):
-        return "[" + ", ".join(map(_toml, value)) + "]"
-    return json.dumps(str(value) if isinstance(value, Path) else value, ensure_ascii=False)
-
-
-def _key(name: str) -> str:
-    return name if _BARE_KEY.fullmatch(name) else json.dumps(name, ensure_ascii=False)
+    """Encode a setting's value as TOML, in which an unset value is an empty string."""
+    if isinstance(value, Address | Path):
+        value = str(value)
+    return toml_value("" if value is None else value)
