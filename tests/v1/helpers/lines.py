@@ -32,6 +32,8 @@ commands: st.SearchStrategy[Command] = st.one_of(
     st.builds(speech.V1Resend, ids),
     st.builds(speech.RegisterKey, base64s, st.none() | words),
     st.builds(speech.GetKey, phrases),
+    st.builds(speech.RegisterSignedKey, base64s),
+    st.builds(speech.GetSignedKey, phrases),
 )
 """Every command that survives a round trip unchanged."""
 

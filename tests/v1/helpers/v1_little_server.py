@@ -25,6 +25,7 @@ from ciphermq.v1.protocol.messages import (
     MessageReply,
     Reply,
 )
+from ciphermq.v1.signing import records
 
 
 class LittleServer:
@@ -38,6 +39,7 @@ class LittleServer:
         self._bindings: defaultdict[tuple[str, str], set[str]] = defaultdict(set)
         self.port = free_port()
         self.keys: dict[str, str] = {}
+        self.signed_keys: dict[str, str] = {}
         self.queues: defaultdict[str, dict[str, bytes]] = defaultdict(dict)
         self.stored: list[str] = []
         self.commands: list[str] = []
@@ -101,7 +103,12 @@ class LittleServer:
                 return [FixedReply.KEY_REGISTERED]
             case messages.GetKey(client) if client in self.keys:
                 return [messages.PublicKeyReply(self.keys[client])]
-            case messages.GetKey():
+            case messages.RegisterSignedKey(record):
+                self.signed_keys[records.parse(records.KEY, record).record.receiver] = record
+                return [FixedReply.KEY_REGISTERED]
+            case messages.GetSignedKey(client) if client in self.signed_keys:
+                return [messages.PublicKeyReply(self.signed_keys[client])]
+            case messages.GetKey() | messages.GetSignedKey():
                 return [FixedReply.KEY_NOT_FOUND]
             case messages.V1Publish(exchange, key, text):
                 return self._publish(exchange, key, text, writer)

@@ -31,6 +31,8 @@ LINES: dict[type, str] = {
     messages.V1Resend: "resend m",
     messages.RegisterKey: "register_public_key AAAA",
     messages.GetKey: "get_public_key alice",
+    messages.RegisterSignedKey: "register_signed_key AAAA",
+    messages.GetSignedKey: "get_signed_key alice",
 }
 CONNECTION_ONLY = {messages.V1Ack}
 """An ack concerns only the deliveries of its own connection."""

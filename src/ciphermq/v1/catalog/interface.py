@@ -5,11 +5,14 @@ One conformance suite tests every implementation.
 
 from __future__ import annotations
 
-from typing import Protocol, cast
+from typing import Final, Protocol, cast
 
 import msgspec
 
 from ciphermq.server.catalog.interface import Catalog, CatalogExtension
+
+SIGNED: Final = "/signed"
+"""A client's id with this suffix names the row of its signed key. No client id has a slash."""
 
 
 class V1Publication(msgspec.Struct, frozen=True):
@@ -38,7 +41,8 @@ class V1Catalog(CatalogExtension, Protocol):
     async def put_v1_key(self, client: str, public_key: bytes) -> None:
         """Store a client's public key, durably and encrypted, replacing an earlier one.
 
-        A 1.x key is not signed and has no version, so the new key is not compared with the old one.
+        The new key is not compared with the old one. If `client` ends with `SIGNED`, then
+        `public_key` is a signed record.
         """
 
     async def get_v1_key(self, client: str) -> bytes | None:

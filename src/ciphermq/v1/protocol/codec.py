@@ -21,12 +21,14 @@ from ciphermq.v1.protocol.messages import (
     ErrorReply,
     FixedReply,
     GetKey,
+    GetSignedKey,
     InvalidBatchReply,
     InvalidCommand,
     InvalidMessageReply,
     MessageReply,
     PublicKeyReply,
     RegisterKey,
+    RegisterSignedKey,
     Reply,
     StoredReply,
     UnknownReply,
@@ -153,6 +155,8 @@ RULES: Final[Mapping[bytes, V1CommandRule]] = {
     b"register_public_key": _REGISTER_KEY,
     b"get_key": _GET_KEY,
     b"get_public_key": _GET_KEY,
+    b"register_signed_key": V1CommandRule(RegisterSignedKey, (_NAME,), FixedReply.MISSING_KEY),
+    b"get_signed_key": V1CommandRule(GetSignedKey, (_REST,), FixedReply.MISSING_CLIENT),
 }
 _VERBS: Final = {rule.command: verb for verb, rule in RULES.items()}
 """The verb to send for each command. If `RULES` has two, the later and newer one is used."""

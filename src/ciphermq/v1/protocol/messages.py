@@ -110,6 +110,18 @@ class GetKey(msgspec.Struct, frozen=True):
     client: str
 
 
+class RegisterSignedKey(msgspec.Struct, frozen=True):
+    """The command ``register_signed_key BASE64``, which 1.x lacks."""
+
+    record: str
+
+
+class GetSignedKey(msgspec.Struct, frozen=True):
+    """The command ``get_signed_key CLIENT``, which 1.x lacks."""
+
+    client: str
+
+
 # --- from the server --------------------------------------------------------------------------
 
 
@@ -156,7 +168,7 @@ class MessageReply(msgspec.Struct, frozen=True):
 
 
 class PublicKeyReply(msgspec.Struct, frozen=True):
-    """The reply ``Public key: BASE64``, with the key that a client asked for."""
+    """The reply ``Public key: BASE64``, with the key or signed key that a client asked for."""
 
     public_key: str
 
@@ -207,6 +219,8 @@ Command = (
     | V1Resend
     | RegisterKey
     | GetKey
+    | RegisterSignedKey
+    | GetSignedKey
 )
 Reply = (
     FixedReply
