@@ -505,15 +505,3 @@ def test_a_mistyped_passphrase_is_asked_for_again(
         assert terminal.wait() == 2, "no passphrase opens a damaged key"
         assert "damaged" in terminal.output
     assert not (home / "identities" / "carol").exists()
-
-
-def test_ca_usage_selects_the_signing_usage_of_new_certificates(
-    deployment: Deployment, capsys: Capture
-) -> None:
-    assert names.SIGNING_USAGE.dotted_string in says(capsys, "ca", "usage")
-    assert names.OLD_SIGNING_USAGE.dotted_string in says(capsys, "ca", "usage", "old")
-    says(capsys, "identity", "add", "bob", "--no-passphrase")
-    certificate = deployment.load("bob").certificate
-    usages = certificate.extensions.get_extension_for_class(x509.ExtendedKeyUsage).value
-    assert names.OLD_SIGNING_USAGE in usages
-    assert "'short'" in refuses(capsys, 2, "ca", "usage", "short")

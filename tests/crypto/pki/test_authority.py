@@ -84,6 +84,7 @@ def test_an_existing_ca_can_be_adopted(tmp_path: Path) -> None:
     cheap = passphrase.CHEAP
     adopted = Authority.adopt(home, certificate, key, passphrase="p", now_ms=NOW_MS, cost=cheap)
     assert (adopted.encrypted, adopted.revocation_list().number) == (True, 1)
+    assert adopted.revocation_list().number_in_batches
     issued = adopted.issue_client("alice", public_key(), now_ms=NOW_MS)
     crl = adopted.revocation_list().der
     verifier = ChainVerifier([certificate.public_bytes(serialization.Encoding.DER)], crl)
@@ -400,15 +401,13 @@ def test_a_shorter_life_that_was_chosen_is_kept(authority: Authority) -> None:
     assert (newest.number, newest.next_update_ms) == (3, NOW_MS + 8 * DAY_MS)
 
 
-def test_a_ca_from_before_goes_on_with_the_usage_its_clients_know(
-    authority: Authority,
-) -> None:
+@pytest.mark.parametrize("policy", [None, '{"old_usage": true}'])
+def test_an_old_ca_issues_the_new_usage(authority: Authority, policy: str | None) -> None:
     (authority.path / "policy.json").unlink()
+    if policy is not None:
+        (authority.path / "policy.json").write_text(policy)
     made = authority.issue_client("alice", public_key(), now_ms=NOW_MS)
-    assert usages(made) == {ExtendedKeyUsageOID.CLIENT_AUTH, names.OLD_SIGNING_USAGE}
-    assert names.may_sign(made)
-    authority.choose(structs.replace(authority.policy, old_usage=False))
-    assert names.SIGNING_USAGE in usages(authority.issue_client("bob", public_key(), now_ms=NOW_MS))
+    assert usages(made) == {ExtendedKeyUsageOID.CLIENT_AUTH, names.SIGNING_USAGE}
 
 
 def test_a_lost_crl_is_not_replaced_by_one_that_forgets(authority: Authority) -> None:

@@ -72,9 +72,10 @@ def verifier_of(ca: Authority) -> ChainVerifier:
 
 @pytest.mark.parametrize("name", ["alice", "A.example 10.0.0.1"])
 def test_a_renewal_keeps_name_key_and_usages_and_is_logged(ca: Authority, name: str) -> None:
-    holder = Holder(ca, name)
+    with pytest.MonkeyPatch.context() as patch:  # as an old CA has issued it
+        patch.setattr(names, "SIGNING_USAGE", names.OLD_SIGNING_USAGE)
+        holder = Holder(ca, name)
     old = holder.certificate
-    ca.choose(structs.replace(ca.policy, old_usage=True))
     (new,) = decided(ca, holder.asks(21), 21).certificates
     assert (new.subject, new.public_key()) == (old.subject, old.public_key())
     assert list(new.extensions) == list(old.extensions)

@@ -182,7 +182,7 @@ class TrustFile:
         """Keep a `CertificateKeyChanged` from advising to trust a key that may be a replaced one.
 
         `offered` is the certificate of the broker's record. A broker can have a record of a
-        replaced key after a restore, or if it is of an older release.
+        replaced key after a restore.
         """
         try:
             yield

@@ -34,8 +34,8 @@ contains a number of 2³¹ or more, nor a certificate with such an identifier.
 """
 
 OLD_SIGNING_USAGE: Final = x509.ObjectIdentifier("2.25.272402170948052064726047398667311455824")
-"""The older identifier of the key usage for signing, which is the only one that older releases
-know. It is the same UUID as in `SIGNING_USAGE`, written as a single number (ITU-T X.667).
+"""The former identifier of the key usage for signing. Certificates still have it, and automatic
+renewals copy it. It is the UUID of `SIGNING_USAGE`, written as a single number (ITU-T X.667).
 """
 
 _SIGNING_USAGES: Final = frozenset({SIGNING_USAGE, OLD_SIGNING_USAGE})
@@ -52,8 +52,7 @@ Because the setting is part of the CRL, it reaches every client and the broker c
 
 NUMBERING: Final = x509.ObjectIdentifier(f"{SIGNING_USAGE.dotted_string}.2")
 """An extension of a CA's certificate that tells its clients to give their messages sequence numbers
-by default. Its value is NULL. The setting is in the certificate because older clients ignore an
-unknown extension, but would refuse an unknown key in ``identity.toml``.
+by default. Its value is NULL.
 """
 
 SELF_RENEWAL: Final = x509.ObjectIdentifier(f"{SIGNING_USAGE.dotted_string}.3")
