@@ -12,9 +12,10 @@ from typing import Any, Final
 from ciphermq._common.process.threads import thread_and_task
 from ciphermq._common.telemetry import get_logger
 
-_OUTSIDE: Final = (
-    "a handler writes outside its transaction, so that write stays if the handler fails, and is "
-    "repeated at each attempt"
+_DJANGO: Final = (
+    "a handler writes with Django's ORM outside its transaction, so that write stays if the "
+    "handler fails, and is repeated at each attempt. If that is the service's database, give the "
+    "service `database=django.db.connection`, and define the handler without `async`"
 )
 
 _log = get_logger("client")
@@ -48,13 +49,13 @@ class EnclosingTransaction:
         """
         return self._owner == thread_and_task()
 
-    def warn_of_outside_write(self, remedy: str) -> None:
-        """Warn that a handler writes outside its transaction. A warning with the same `remedy` is
-        logged only once in each run of the service.
+    def warn_of_django(self) -> None:
+        """Warn, once in each run of the service, that a handler writes with Django's ORM although
+        the service doesn't use it. We can't refuse, because Django may have another database.
         """
-        if remedy not in self._warned:
-            self._warned.add(remedy)
-            _log.warning(_OUTSIDE, remedy=remedy)
+        if _DJANGO not in self._warned:
+            self._warned.add(_DJANGO)
+            _log.warning(_DJANGO)
 
 
 _present: ContextVar[EnclosingTransaction | None] = ContextVar("ciphermq_enclosing", default=None)

@@ -1,23 +1,57 @@
-"""Warns when a handler writes through another ORM connection, outside the handler's transaction."""
+"""Refuses a handler's write on a second connection to the service's database.
+
+Such a write would stay if the handler failed, and would be repeated at each attempt. We see an
+ORM's statements and the blocks of `Service.transaction`, but not a driver's own connections.
+"""
 
 from __future__ import annotations
 
-import re
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
 from functools import cache
 from importlib import import_module
 from typing import Any, Final
 
+from ciphermq.client.database.guard import writes_rows
+from ciphermq.client.database.operations import Operation, Sql
+from ciphermq.errors import UsageError
 from ciphermq.service import enclosing
 
-_WRITE: Final = re.compile(r"\s*(?:insert|update|delete|merge)\b", re.IGNORECASE)
+_REFUSAL: Final = (
+    "a handler can't write on a second connection to the service's database, because each retry "
+    "would repeat that write: use the handler's `db` or `service.transaction()`, in the handler's "
+    "own thread or task, or give the handler `transaction=False`"
+)
+
+_is_allowed: ContextVar[bool] = ContextVar("ciphermq_outside_writes", default=False)
+
+
+@contextmanager
+def allowed() -> Iterator[None]:
+    """Allow such writes during the block, for an `on_start` function or a rollback's listener."""
+    token = _is_allowed.set(True)
+    try:
+        yield
+    finally:
+        _is_allowed.reset(token)
+
+
+def _handlers_transaction() -> enclosing.EnclosingTransaction | None:
+    return None if _is_allowed.get() else enclosing.present()
+
+
+def check_unwritten() -> Operation[None]:
+    """Raise `UsageError` if this PostgreSQL transaction has written beside a handler's."""
+    if _handlers_transaction() is not None:
+        ((has_written,),) = yield Sql("SELECT txid_current_if_assigned() IS NOT NULL")
+        if has_written:
+            raise UsageError(_REFUSAL)
 
 
 def watch_django() -> None:
-    """Watch Django's new connections for writes outside a handler's transaction, if the application
-    has imported Django. Idempotent.
-    """
+    """Watch Django's new connections, if the application has imported Django. Idempotent."""
     if "django.db" in sys.modules:
         _watch_django()
 
@@ -37,36 +71,35 @@ def _django_connected(connection: Any, **_: object) -> None:
 def _django_executes(
     execute: Callable[..., object], sql: object, values: object, many: bool, context: Any
 ) -> object:
-    transaction, connection = enclosing.present(), context["connection"]
-    if transaction is not None and isinstance(sql, str) and _WRITE.match(sql):
-        used = getattr(transaction.borrowed, "connection", None)
-        if getattr(used, "alias", None) is None:
-            transaction.warn_of_outside_write(
-                "for Django's ORM, give the service `database=django.db.connection`, and define "
-                "the handler without `async`"
-            )
-        elif connection is not used:
-            transaction.warn_of_outside_write(
-                "write in the handler's own thread, to the service's database; or make the write "
-                f"to Django's database {connection.alias!r} idempotent"
-            )
+    if (transaction := _handlers_transaction()) is not None:
+        connection = context["connection"]
+        used: Any = getattr(transaction.borrowed, "connection", None)
+        if connection is not used and isinstance(sql, str) and writes_rows(sql):
+            if not hasattr(used, "alias"):
+                transaction.warn_of_django()
+            elif connection.alias == used.alias:
+                raise UsageError(_REFUSAL)
     return execute(sql, values, many, context)
 
 
 def watch_engine(engine: Any) -> None:
-    """Watch a blocking SQLAlchemy engine for commits outside a handler's transaction.
-    Idempotent.
-    """
+    """Watch the statements of a blocking SQLAlchemy engine. Idempotent."""
     event = import_module("sqlalchemy.event")
-    if not event.contains(engine, "commit", _engine_commits):
-        event.listen(engine, "commit", _engine_commits)
+    if not event.contains(engine, "before_cursor_execute", _engine_executes):
+        event.listen(engine, "before_cursor_execute", _engine_executes)
 
 
-def _engine_commits(connection: object) -> None:
-    if (transaction := enclosing.present()) is not None:
-        used = getattr(transaction.borrowed, "connection", None)
-        if connection is not getattr(used, "sync_connection", used):
-            transaction.warn_of_outside_write(
-                "in place of a new session or connection of SQLAlchemy, use the handler's `db`, or "
-                "`with service.transaction() as db:`"
-            )
+def _engine_executes(connection: Any, _cursor: object, sql: str, *_: object) -> None:
+    if (transaction := _handlers_transaction()) is None:
+        return
+    used: Any = getattr(transaction.borrowed, "connection", None)
+    used = getattr(used, "sync_connection", None) or getattr(used, "sync_session", used)
+    if connection is used or not writes_rows(sql):
+        return
+    if getattr(used, "twophase", False):  # such a session brings its own connection
+        used = used.connection()
+    # The engine may be that of another service in this process. Engines that differ only in their
+    # execution options share a pool.
+    pool = getattr(getattr(used, "engine", None), "pool", None)
+    if connection is not used and connection.engine.pool is pool:
+        raise UsageError(_REFUSAL)

@@ -15,8 +15,11 @@ from contextlib import (
 from functools import wraps
 from typing import Any, Protocol, TypeVar, cast
 
+from ciphermq.client.database import failures
+from ciphermq.client.database.drivers import AsyncDriver, BlockingDriver, driver_of
+from ciphermq.client.database.operations import perform, perform_async
 from ciphermq.errors import UsageError
-from ciphermq.service import enclosing
+from ciphermq.service import enclosing, outside_writes
 from ciphermq.service.unawaited import is_of_database, requiring_await
 
 F = TypeVar("F", bound=Callable[..., object])
@@ -67,6 +70,9 @@ class ServiceTransaction:
         block = database.transaction() if outer is None else database.savepoint(outer.borrowed)
         with block as db, requiring_await(db):
             yield db
+            if self._is_unwatched(db):
+                driver = cast("BlockingDriver", driver_of(db))
+                perform(outside_writes.check_unwritten(), driver.execute)
 
     @asynccontextmanager
     async def _asynchronous(self) -> AsyncIterator[Any]:
@@ -78,18 +84,25 @@ class ServiceTransaction:
         ) as db:
             with requiring_await(db):
                 yield db
+            if self._is_unwatched(db):
+                driver = cast("AsyncDriver", driver_of(db))
+                await perform_async(outside_writes.check_unwritten(), driver.execute)
+
+    def _outer(self) -> enclosing.EnclosingTransaction | None:
+        outer = enclosing.present()
+        return outer if outer is not None and outer.database is self._database else None
 
     def _joined(self) -> enclosing.EnclosingTransaction | None:
-        outer = enclosing.present()
-        if outer is None or outer.database is not self._database:
-            return None
-        if outer.began_here:
-            return outer
-        outer.warn_of_outside_write(
-            "call `service.transaction()` in the handler's own thread or task, where it joins the "
-            "handler's transaction: `asyncio.gather`, `wait_for` and `to_thread` use others"
-        )
-        return None
+        outer = self._outer()
+        return outer if outer is not None and outer.began_here else None
+
+    def _is_unwatched(self, db: object) -> bool:
+        """Return whether `db` is a second connection beside a handler's, as in a task that the
+        handler has started, and has no ORM whose statements `outside_writes` would see.
+        """
+        outer = self._outer()
+        is_second = outer is not None and not outer.began_here
+        return is_second and failures.library(db) in ("psycopg", "asyncpg")
 
 
 def db_first(method: F) -> F:

@@ -172,20 +172,58 @@ def test_a_session_that_chooses_its_engine_itself_joins(database, engine, sessio
     assert stored(database) == [1]
 
 
-def test_a_handlers_own_session_is_warned_of_once(sessions, service, broker, shop, caplog):
+@pytest.mark.parametrize("isolation", ["READ COMMITTED", "AUTOCOMMIT"])
+def test_a_handlers_second_session_reads_but_cannot_write(
+    isolation, database, engine, sessions, service, broker, shop
+):
+    second = sessionmaker(engine.execution_options(isolation_level=isolation))
+
     @service.handler(senders="shop")
     def bill(order: Order, db):
+        with second.begin() as own:
+            own.execute(text("SELECT * FROM invoices FOR UPDATE"))
+            with pytest.raises(UsageError, match="transaction=False"):
+                own.execute(INSERT, {"id": -1})
+            with pytest.raises(UsageError):
+                service.send(own, "invoice", to="shop")
         db.execute(INSERT, {"id": order.id})
-        db.commit()
-        if order.id > 1:
-            with sessions.begin() as own:
-                own.execute(INSERT, {"id": order.id})
 
     broker.run(service, database=sessions)
-    for numbers, warnings in (([1], 0), ([2, 3], 1)):
-        place(shop, *numbers)
-        broker.wait_until_idle()
-        assert caplog.text.count("outside its transaction") == warnings
+    place(shop, 1, 2)
+    broker.wait_until_idle()
+    assert sorted(stored(database)) == [1, 2]
+
+
+def test_hooks_jobs_and_other_engines_may_write_through_a_second_session(
+    database, engine, sessions, service, broker, shop
+):
+    others = sqlalchemy.create_engine(engine.url, poolclass=sqlalchemy.NullPool)
+    Service("archive", database=others, identity=broker.identity("archive"))._database  # noqa: B018
+    calls = []
+
+    def write(number, where=sessions):
+        with where.begin() as own:
+            own.execute(INSERT, {"id": number})
+
+    service.on_start(lambda db: write(1))
+
+    @service.handler(senders="shop")
+    def bill(order: Order, db):
+        calls.append(db.execute(text("SELECT 1")))
+        event.listen(db, "after_rollback", lambda _: write(2))
+        assert len(calls) > 1
+        write(3, others)
+        event.listen(db, "after_commit", lambda _: write(4))
+        service.send(db, 5, to="billing", topic="jobs")
+
+    @service.handler(senders="billing", topic="jobs", transaction=False)
+    def job(number: int):
+        write(number)
+
+    broker.run(service, database=sessions)
+    place(shop, 1)
+    broker.wait_until_idle(allow_errors=True)
+    assert sorted(stored(database)) == [1, 2, 3, 4, 5]
 
 
 def test_a_listener_that_hides_the_services_schema_is_refused(sessions, service, broker):

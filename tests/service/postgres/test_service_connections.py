@@ -18,7 +18,7 @@ from ciphermq.client.database.guard import ends_transaction
 from ciphermq.client.database.login import PASSWORD_COMMAND
 from ciphermq.errors import StoreError, UsageError
 from ciphermq.protocol import ids
-from service.helpers.handler_stacks import Stack, result_of
+from service.helpers.handler_stacks import Stack
 from support.queues.services import Order, bill, billing_service, invoices, place
 from support.sql.databases import url_of
 from support.sql.postgres import PASSWORD, USER, pgbouncer
@@ -251,18 +251,11 @@ async def test_a_statement_that_is_not_awaited_fails_the_call(name, database, br
     assert ".execute` was not awaited" in caplog.text
 
 
-async def test_a_transaction_that_cannot_join_the_handlers_is_named(database, broker, shop, caplog):
+async def test_an_async_handler_cannot_join_with_a_blocking_transaction(database, broker, shop):
     service = Service("billing", database=database.url, identity=broker.identity("billing"))
-
-    async def helper():
-        async with service.transaction() as db:
-            await result_of(db.execute("SELECT 1"))
 
     @service.handler(senders="shop")
     async def handle(order: Order, db):
-        await helper()
-        assert "outside its transaction" not in caplog.text
-        await asyncio.gather(helper(), helper())
         with pytest.raises(UsageError, match="async with"), service.transaction():
             pass
 
@@ -270,7 +263,6 @@ async def test_a_transaction_that_cannot_join_the_handlers_is_named(database, br
         (sent,) = await asyncio.to_thread(place, shop, 1)
         await asyncio.to_thread(broker.wait_until_idle, service)
     assert shop.state(sent).status == "done"
-    assert caplog.text.count("outside its transaction") == 1
 
 
 def test_a_send_without_its_db_first_says_how_to_write_it(where):

@@ -25,6 +25,7 @@ from typing import Any, Final, Self
 
 from ciphermq.client.sqlite import sqlite_locks
 from ciphermq.client.sqlite.store import begin_as_a_write_would
+from ciphermq.service import outside_writes
 from ciphermq.service.borrowed import Begin, BorrowedConnection, begin_in_postgres
 from ciphermq.service.orm.commit_listeners import CommitListeners, listeners_of
 from ciphermq.service.orm.global_session import GlobalSession
@@ -77,10 +78,11 @@ class BorrowedSession(BorrowedConnection):
                 with self._listeners.own_commit():
                     session.commit()
             except BaseException:
-                with suppress(Exception):  # the connection may be lost
-                    session.rollback()
-                with suppress(Exception):  # a listener's error must not hide the first error
-                    self._listeners.after_rollback()
+                with outside_writes.allowed():
+                    with suppress(Exception):  # the connection may be lost
+                        session.rollback()
+                    with suppress(Exception):  # a listener's error must not hide the first error
+                        self._listeners.after_rollback()
                 raise
 
     def has_hooks(self) -> bool:

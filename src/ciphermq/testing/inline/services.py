@@ -17,7 +17,7 @@ from ciphermq.client.receiving.calls.handling import check_result
 from ciphermq.errors import UsageError
 from ciphermq.protocol import ids
 from ciphermq.protocol.message import OutgoingMessage
-from ciphermq.service import handlers, stand_in
+from ciphermq.service import handlers, outside_writes, stand_in
 from ciphermq.service.orm.sources import is_orm
 from ciphermq.service.orm.uncommitted_sends import note_cancellation, note_send
 from ciphermq.service.service import Service
@@ -266,13 +266,17 @@ class InlineService:
         database = self.database
 
         def plain(function: Callable[[Any], Any]) -> None:
-            with database.calling(at_start=True) as db, requiring_await(db):
+            with (
+                database.calling(at_start=True) as db,
+                requiring_await(db),
+                outside_writes.allowed(),
+            ):
                 handlers.check_not_coroutine(function, result := function(db))
                 check_result(result)
 
         async def asynchronous(function: Callable[[Any], Any]) -> None:
             async with database.calling_async() as db:
-                with requiring_await(db):
+                with requiring_await(db), outside_writes.allowed():
                     await function(db)
 
         self._service._check_functions(database.real())
