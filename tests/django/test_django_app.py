@@ -157,13 +157,14 @@ def test_the_projects_own_migration_of_the_tables_can_stay(
 def test_tables_are_taken_over_and_the_relay_sends_their_messages(
     python: Python, database: Database, tmp_path: Path
 ) -> None:
-    database.execute(RELEASED_TABLES)
+    database.execute(PostgresOutbox.schema_sql() + PostgresInbox.schema_sql())
     (tmp_path / "shop/tasks.py").write_text(OUTBOX)  # a second object for the same Outbox
     with TemporaryBroker() as broker:
         billing = broker.connect_sync("billing")
         with psycopg.connect(database.url) as connection:
             outbox = PostgresOutbox(database.url, identity=broker.identity("shop"))
             outbox.add(connection, "from before", to="billing")
+        database.execute("DROP TABLE ciphermq_outbox_retained")  # as in an early release
         command = [sys.executable, "-c", COMMANDS.format(["migrate", "ciphermq_relay"])]
         environment = os.environ | broker.environment("shop")
         with subprocess.Popen(command, cwd=tmp_path, env=environment) as relay:

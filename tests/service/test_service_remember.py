@@ -146,11 +146,13 @@ async def test_a_running_replica_without_remember_refuses_what_another_has_prune
 
 
 @on("sqlite", "url")
-async def test_a_replica_of_b4_refuses_what_was_pruned(rig, release_b4, tmp_path, monkeypatch):
-    monkeypatch.setenv("PYTHONPATH", str(release_b4))
+async def test_a_released_replica_refuses_what_was_pruned(
+    rig, previous_release, tmp_path, monkeypatch
+):
+    monkeypatch.setenv("PYTHONPATH", str(previous_release))
     module = REPLICA.format(str(getattr(rig.where, "url", rig.where)))
     with started(rig.broker, tmp_path, module) as replica:
-        replica.wait_for(str(release_b4))
+        replica.wait_for(str(previous_release))
         await rig.fill()
         async with await rig.billing(remember=DAY):
             await until_async(lambda: not rig.old_entries())

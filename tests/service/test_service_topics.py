@@ -123,12 +123,14 @@ asyncio.run(main())
 """
 
 
-def test_a_released_relay_broker_and_receiver_carry_a_topic(release_b4, tmp_path):
+def test_a_released_relay_broker_and_receiver_carry_a_topic(previous_release, tmp_path):
     deployment = make_deployment(tmp_path, ["shop", "billing"], port=(port := free_port()))
     identities = [deployment.identity(name) for name in ("shop", "billing")]
     shop = Service("shop", database=tmp_path / "shop.db", identity=identities[0])
     *_, last = place(shop, 1, 2, topic="orders", key=1)
-    variables = environment(release_b4) | {"CIPHERMQ_HTTP__ADDRESS": f"127.0.0.1:{free_port()}"}
+    variables = environment(previous_release) | {
+        "CIPHERMQ_HTTP__ADDRESS": f"127.0.0.1:{free_port()}"
+    }
     with ExitStack() as stack:
         for words in (
             ("-m", "ciphermq", "server", "--config", deployment.config),

@@ -358,26 +358,13 @@ async def test_the_rounds_of_a_sleeping_relay_query_for_no_rows(
             assert queries == []
 
 
-_OLDER_SENDER = """
-import sys, ciphermq, psycopg
-_, url, identity = sys.argv
-with ciphermq.PostgresOutbox(url, identity=identity) as outbox, psycopg.connect(url) as db:
-    outbox.add(db, b"old", to="bob")
-"""
-
-
-async def test_a_poll_finds_an_older_senders_commit(alice, bob, database, box, release_b4):
-    async with alice.relay(box.outbox) as relay:
-        await until_async(lambda: sleepers(database))
-        words = [sys.executable, "-c", _OLDER_SENDER, database.url, alice.identity.path]
-        await asyncio.to_thread(subprocess.run, words, env=environment(release_b4), check=True)
-        await until_async(lambda: relay.confirmed == 1)
-
-
-async def test_an_older_relay_finds_a_commit(alice, bob, database, box, release_b4):
+async def test_a_relay_of_the_previous_release_finds_a_commit(
+    alice, bob, database, box, previous_release
+):
     words = ["outbox", "relay", database.url, "--identity", alice.identity.path]
     with subprocess.Popen(
-        [sys.executable, "-m", "ciphermq", *words, "--url", alice.url], env=environment(release_b4)
+        [sys.executable, "-m", "ciphermq", *words, "--url", alice.url],
+        env=environment(previous_release),
     ) as relay:
         try:
             await until_async(lambda: box.sql("SELECT 1 FROM @relay WHERE holder <> ''"))

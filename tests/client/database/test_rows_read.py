@@ -367,8 +367,7 @@ def repeated_scans(node):
         yield from repeated_scans(child)
 
 
-@pytest.mark.parametrize("keeps", [False, True])
-def test_a_receipt_for_many_messages_repeats_no_scan_for_each_message(explaining, keeps):
+def test_a_receipt_for_many_messages_repeats_no_scan_for_each_message(explaining):
     """The planner's choice depends on how many ids a statement has, relative to its table's size.
     A few ids in a huge table, as in the tests above, always get an index."""
     database, found = explaining, {}
@@ -381,9 +380,7 @@ def test_a_receipt_for_many_messages_repeats_no_scan_for_each_message(explaining
         for entries in (1000, 4000, 16_000):
             database.execute(ENDED_ENTRIES.format(entries=entries))
             for messages in (20, 50, 120, 400):
-                connection.run(
-                    key_order.advance(ids[messages : 2 * messages], keeps=keeps, routes=[7])
-                )
+                connection.run(key_order.advance(ids[messages : 2 * messages], routes=[7]))
                 plans = list(plans_in(log.read()))
                 assert any("unnest" in plan["Query Text"] for plan in plans)
                 if scans := [scan for plan in plans for scan in repeated_scans(plan["Plan"])]:

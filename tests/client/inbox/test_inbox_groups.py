@@ -7,6 +7,7 @@ import time
 from contextlib import closing, suppress
 
 import pytest
+from msgspec.structs import replace
 
 from ciphermq.client.inbox import sqlite_tables
 from ciphermq.client.inbox.sqlite_store import DurableStore
@@ -81,3 +82,16 @@ def test_a_group_finds_and_marks_what_single_statements_do(seed, tmp_path):
                 together.mark_group(work)
             assert entries(group) == entries(single)
         assert all(entries(group))
+
+
+def test_an_entry_that_the_first_releases_stored_under_the_carriers_id_counts(tmp_path):
+    packed, _ = any_work(random.Random(0))
+    packed = replace(packed, batch_id=batch_id(500), count=3, queue="billing", exchange="")
+    carrier = Carrier(batch_id(1000), 12, b"c" * 32, 3, False)
+    stored = replace(packed, batch_id=carrier.batch_id, count=12, digest=carrier.digest)
+    with opened(tmp_path / "inbox.db") as store:
+        tables = InboxTables(store, time.time, None, lambda *_: None)
+        with store.transaction():
+            tables.mark(replace(stored, carrier=None), 0b101 << 3)
+        origin = replace(packed, carrier=carrier)
+        assert tables.new_messages([origin]) == [new_messages(tables, origin)] == [0b010]

@@ -20,7 +20,7 @@ from ciphermq.errors import AlreadyDone
 from ciphermq.protocol.topology import DeadInfo
 from support.queues.broker import TIMEOUT, Broker
 from support.queues.deployment import Deployment
-from support.released import environment
+from support.released import RELEASE_B2, environment, source_of
 from support.sql.outboxes import Worker
 from support.waiting import until_async
 
@@ -122,7 +122,8 @@ async def test_a_stored_message_that_was_rejected_there_stays_rejected(
 
 
 RELEASED_WORKER = """
-import sys, ciphermq
+import sys, ciphermq.version
+ciphermq.version.SOFTWARE = ""  # the broker would refuse this release
 url, identity, where = sys.argv[1:]
 inbox = (ciphermq.PostgresInbox if "://" in where else ciphermq.Inbox)(where)
 with ciphermq.sync.connect(url, identity=identity) as client:
@@ -132,28 +133,29 @@ with ciphermq.sync.connect(url, identity=identity) as client:
 """
 
 
-async def test_a_released_worker_shares_the_inbox(
+async def test_the_entries_that_b2_stored_under_a_retry_queue_count(
     broker: Broker,
     deployment: Deployment,
     alice: Client,
     bob: Client,
     stored: AnyInbox,
-    release_b2: Path,
+    tmp_path_factory: pytest.TempPathFactory,
 ) -> None:
     await alice.sender("bob").send("leaves numbers")
     await bob.receiver(inbox=stored.inbox, limit=1, whole_stream=True).run(lambda _: None)
     messages = []
-    for text, queue in ("ours", "work"), ("named", "work"), ("inbox", None):
+    for text, queue in ("named", "work"), ("inbox", None):
         await alice.sender("bob", queue=queue).send(text)
         messages.append(await next_of(bob, queue or "bob"))
         messages[-1].reject()
         await broker.reaches("retry", len(messages), 0)
     await alice.sender("bob").send("last")
-    ours, named, inbox = messages
-    assert stored.is_new(ours, queue="retry")
+    named, inbox = messages
     words = [sys.executable, "-c", RELEASED_WORKER, broker.url, deployment.identity("bob")]
     output = await asyncio.to_thread(
-        subprocess.check_output, [*words, stored.where], env=environment(release_b2)
+        subprocess.check_output,
+        [*words, stored.where],
+        env=environment(source_of(RELEASE_B2, tmp_path_factory)),
     )
     assert output.split() == [b"named", b"inbox", b"last"]
     assert stored.inbox.knows(

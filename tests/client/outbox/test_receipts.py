@@ -36,7 +36,6 @@ from support.queues.broker import TIMEOUT, Broker, running_broker
 from support.queues.clients import Join
 from support.queues.deployment import Deployment
 from support.queues.engines import client_only
-from support.released import TODAY, environment
 from support.sql.outboxes import AnyOutbox, MakeOutbox, Worker, make_outbox
 from support.waiting import until_async
 
@@ -218,37 +217,28 @@ async def test_a_message_at_the_limits_keeps_its_id(
 
 
 @client_only
-@pytest.mark.parametrize("is_released", [False, True])
-async def test_the_receive_command_answers_and_a_released_one_repeats_nothing(
-    request: pytest.FixtureRequest,
+async def test_the_receive_command_answers_and_repeats_nothing(
     broker: Broker,
     deployment: Deployment,
     alice: Client,
     bob: Client,
     tmp_path: Path,
-    is_released: bool,
 ) -> None:
-    """A released receiver returns no receipts, and must not take a later attempt for new."""
-    source = request.getfixturevalue("release_b1") if is_released else TODAY
     output = tmp_path / "received.txt"
     with Outbox(tmp_path / "outbox.db", identity=alice.identity, receipts=EAGER) as outbox:
         sent = outbox.add(b"once", to="bob") or ""
         receiver = await asyncio.create_subprocess_exec(
             *(sys.executable, "-m", "ciphermq", "receive", "-i", deployment.identity("bob")),
             *("--url", broker.url, "--inbox", tmp_path / "inbox.db", "--raw", "--to", output),
-            env=environment(source),
         )
         try:
             async with alice.relay(outbox):
-                if is_released:
-                    await broker.until(lambda _: broker.queue("dead.bob")[0] > 0)
-                else:
-                    await outbox.wait_async(sent, TIMEOUT)
+                await outbox.wait_async(sent, TIMEOUT)
                 await until_async(lambda: output.exists() and output.read_bytes())
         finally:
             receiver.terminate()
             await receiver.wait()
-        assert outbox.state(sent).status == ("sent" if is_released else "done")
+        assert outbox.state(sent).status == "done"
     assert output.read_bytes().count(b"once") == 1
 
 

@@ -29,7 +29,7 @@ from ciphermq.client.outbox.relay.sealed_batches import FailedBatch, FailedRows,
 from ciphermq.client.outbox.relay.stored_rows import WaitingMessages
 from ciphermq.client.outbox.resending import Evidence, Receipts
 from ciphermq.client.outbox.sqlite.sqlite_outbox import Outbox
-from ciphermq.client.outbox.sqlite.sqlite_tables import RETAINED, SqliteRelayDatabase
+from ciphermq.client.outbox.sqlite.sqlite_tables import SqliteRelayDatabase
 from ciphermq.client.sending.sealing import Sealer
 from ciphermq.crypto.receipts import VerifiedReceipt
 from ciphermq.crypto.sealing import rows as row_format
@@ -94,7 +94,6 @@ def _original() -> tuple[sqlite3.Connection, _Added]:
             outbox.add_many(payloads, to="bob", queue=queue or None, ttl=ttl, message_ids=made)
             expires_ms = NOW_MS + ttl * 1000 if ttl else 0
             added |= {i: (it, queue, expires_ms) for i, it in zip(made, payloads, strict=True)}
-    database.execute(RETAINED)
     return database, added
 
 

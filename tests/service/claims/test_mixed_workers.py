@@ -35,7 +35,7 @@ asyncio.run(service.run())
 
 
 def test_old_and_new_workers_run_each_job_once_despite_copies_and_cancellations(
-    database, broker, release_2_0, tmp_path
+    database, broker, previous_release, tmp_path
 ):
     calls = tmp_path / "calls"
     calls.touch()
@@ -44,7 +44,7 @@ def test_old_and_new_workers_run_each_job_once_despite_copies_and_cancellations(
     distant = set(range(11, 200, 20))
     delays = dict.fromkeys(range(1, 200, 2), 1) | dict.fromkeys(distant, 3600)
     with ExitStack() as stack:
-        for name, path in [("old", [str(release_2_0)]), ("new", [])]:
+        for name, path in [("old", [str(previous_release)]), ("new", [])]:
             (tmp_path / name).mkdir()
             module = WORKER.format(path=path, url=database.url, calls=str(calls))
             program = stack.enter_context(started(broker, tmp_path / name, module, "app"))

@@ -13,7 +13,6 @@ from ciphermq.client.outbox import row_states
 from ciphermq.client.outbox.relay import overdue, parking
 from ciphermq.client.rotation.hard_limit import first_retained
 from ciphermq.crypto.pki.dates import DAY_MS
-from service.helpers.service_processes import started
 from support.queues.services import Order, place
 from support.security.scheduled import schedule
 from support.waiting import until
@@ -155,27 +154,3 @@ def test_open_cancellations_hold_up_no_job_and_a_rollback_loses_none(where, brok
         raise InterruptedError
     until(lambda: billing.delayed() == 6)
     assert {service.state(each).status for each in jobs} == {"sent"}
-
-
-OLD_SERVICE = """
-import ciphermq
-service = ciphermq.Service("billing", database={where!r})
-
-@service.handler(senders="billing", transaction=False)
-def handle(order: dict):
-    pass
-"""
-
-
-@pytest.mark.extended
-def test_a_relay_of_b7_sends_a_parked_job_with_its_delay(
-    where, broker, release_b7, tmp_path, monkeypatch
-):
-    billing = Billing(broker, where)
-    place(billing.service, 1, delay=100 * DAY)
-    until(lambda: billing.parked() == 1)
-    billing.stop()
-    monkeypatch.setenv("PYTHONPATH", str(release_b7))
-    with started(broker, tmp_path, OLD_SERVICE.format(where=str(where))) as program:
-        program.wait_for("the service is ready")
-        until(lambda: billing.delayed() == 1)

@@ -242,10 +242,10 @@ def job(what: str, db):
 
 @pytest.mark.extended
 async def test_a_preview_waits_for_the_workers_of_a_release(
-    worker, databases, broker, release_2_1, tmp_path
+    worker, databases, broker, previous_release, tmp_path
 ):
     (tmp_path / "older.py").write_text(OLDER_WORKER)
-    variables = environment(release_2_1) | {"DATABASE_URL": databases[0].url}
+    variables = environment(previous_release) | {"DATABASE_URL": databases[0].url}
     with process(broker, "ciphermq", "run", "older", variables=variables, cwd=tmp_path):
         await until_async(worker(0).send("first"))
         async with AsyncExitStack() as stack:

@@ -17,9 +17,8 @@ from ciphermq.client.outbox.capacity import IF_SENT, IF_WAITING
 from ciphermq.client.outbox.outcomes import FailedMessages, MessageState
 from ciphermq.client.outbox.recovery import forgetting, lost_messages
 from ciphermq.client.outbox.recovery.lost_messages import ResentMessages
-from ciphermq.client.outbox.resending import Receipts
 from ciphermq.client.outbox.status import OutboxStatus, read_status_with_jobs
-from ciphermq.client.outbox.store import AddedRows, OutboxStore, RelayDatabase
+from ciphermq.client.outbox.store import AddedRows, OutboxStore
 from ciphermq.errors import UsageError, WaitTimeout
 from ciphermq.protocol import ids
 
@@ -40,14 +39,6 @@ class OutboxBase:
 
     def __init__(self, store: OutboxStore[Any]) -> None:
         self._store = store
-
-    def for_relay(self, *, standby: bool) -> tuple[RelayDatabase, Receipts | None, bool]:
-        """Internal: return (a relay's connection, the receipt settings, whether it encrypts).
-
-        Only programs of earlier releases call this.
-        """
-        store = self._store
-        return store.relay_database(standby=standby), store.receipts, store.keys is not None
 
     @staticmethod
     def _checked_source(

@@ -11,17 +11,17 @@ from __future__ import annotations
 from typing import Final
 
 from ciphermq.client.database.operations import Operation, Sql
-from ciphermq.client.outbox import optional_tables
+from ciphermq.client.outbox import service_tables
 from ciphermq.client.receiving import seen_numbers
 from ciphermq.protocol import spans
 from ciphermq.protocol.bitmap import Bitmap
 
-TABLE: Final = optional_tables.SIGHTINGS
+TABLE: Final = service_tables.SIGHTINGS
 
 
 def settle(service: str, queue: str, route: int, first: int, bits: Bitmap) -> Operation[None]:
     """Record the numbers of the jobs `bits` as settled. `first` is their row's `first_number`."""
-    if not (first and bits and (yield from optional_tables.can_add_sightings())):
+    if not (first and bits and (yield from service_tables.can_add_sightings())):
         return
     streams = yield Sql("SELECT stream FROM ciphermq_outbox_stream WHERE route = $1::bigint", route)
     for (stream,) in streams:

@@ -24,7 +24,7 @@ from ciphermq._common import clock
 from ciphermq.client.database import attempt_rows
 from ciphermq.client.database.attempt_rows import AttemptRow, AttemptState
 from ciphermq.client.database.operations import CountedWrite, Operation, Sql, for_any, together
-from ciphermq.client.outbox import optional_tables
+from ciphermq.client.outbox import service_tables
 from ciphermq.client.outbox.order import key_holds
 from ciphermq.protocol import ids
 
@@ -89,7 +89,7 @@ def forget_between(from_ms: int, before_ms: int) -> Operation[None]:
     An application may move reminders all day, and no operator needs to look at those entries. No
     index has their times, so we find the jobs through their rows of attempts.
     """
-    if not (yield from optional_tables.can_read_attempts()):
+    if not (yield from service_tables.can_read_attempts()):
         return
     cancelled = yield from attempt_rows.read_cancelled(from_ms, before_ms)
     delete = (
