@@ -258,3 +258,12 @@ def test_a_session_does_not_hide_the_transaction_of_its_connection(database: Dat
             side.run(session, query(INSERT, 2))
     engine.dispose()
     assert notes(database) == [1]
+
+
+def test_each_timeout_that_the_driver_knows_is_temporary() -> None:
+    """psycopg generates its error classes from PostgreSQL's list of codes."""
+    kinds = [kind for name, kind in vars(psycopg.errors).items() if name.endswith("Timeout")]
+    timeouts = {kind.sqlstate: kind() for kind in kinds if kind.sqlstate}
+    assert timeouts.keys() >= {"25P03", "25P04", "57P05"}
+    for error in timeouts.values():
+        assert failures.is_temporary(error) and failures.is_lost(error), error.sqlstate

@@ -14,13 +14,15 @@ from ciphermq.errors import CipherMQError, UsageError
 CONFLICTS: Final = ("40001", "40P01")
 """The SQLSTATEs of a serialisation failure and a deadlock: the transaction is to be repeated."""
 
-_TEMPORARY: Final = ("08", "25006", "25P03", "40", "53", "55P03", "57", "58")
-"""The SQLSTATE prefixes of temporary errors: a lost connection, a standby, a conflict, a lack of
-resources, a timeout, a shutdown and an I/O error.
+_LOST: Final = ("08", "25P03", "25P04", "57P")
+"""The SQLSTATE prefixes of the temporary errors after which the connection is closed: a lost
+connection, a transaction's timeouts, and a shutdown.
 """
 
-_LOST: Final = ("08", "25P03", "57P")
-"""The SQLSTATE prefixes of the temporary errors after which the connection is closed."""
+_TEMPORARY: Final = (*_LOST, "25006", "40", "53", "55P03", "57", "58")
+"""The SQLSTATE prefixes of all temporary errors, as of PostgreSQL 18. The others are for a standby,
+a conflict, a lack of resources, a lock's or a statement's timeout, and an I/O error.
+"""
 
 APPLICATION: Final = "the application's database"
 """The words for the database in an error message, if the error occurred on the application's own
