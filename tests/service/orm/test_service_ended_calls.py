@@ -219,16 +219,19 @@ def test_cursors_and_blobs_end_on_the_services_own_connections(stack, service, f
 
 
 @pytest.mark.parametrize("ending", ["return", "raise"])
+@pytest.mark.parametrize("prefix", ["", "WITH unused AS (SELECT 1) "])
 @pytest.mark.parametrize("stack", [Sessions], indirect=True)
 def test_a_session_that_a_handler_leaves_open_is_rolled_back_and_its_job_runs_again(
-    ending, stack, service, file, broker
+    ending, prefix, stack, service, file, broker
 ):
     kept = []
 
     @service.handler(senders="billing", transaction=False, timeout=0.5)
     def job(ending: str, message):
         kept.append(db := stack.connect())
-        stack.execute(db, f"INSERT INTO copies VALUES ({len(kept)})")
+        if prefix:  # Python's driver begins no transaction for such a statement
+            stack.execute(db, "BEGIN")
+        stack.execute(db, f"{prefix}INSERT INTO copies VALUES ({len(kept)})")
         if len(kept) == 1:
             end_call(ending, message)
         else:

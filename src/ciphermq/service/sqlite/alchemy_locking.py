@@ -19,6 +19,7 @@ from weakref import WeakSet, ref
 
 from ciphermq._common.telemetry import get_logger
 from ciphermq.client.database import failures
+from ciphermq.client.database.guard import writes_rows
 from ciphermq.client.sqlite import sqlite_locks
 from ciphermq.client.sqlite.store import write_would_begin
 from ciphermq.errors import UsageError
@@ -30,8 +31,9 @@ from ciphermq.service.sqlite.rollback_journal import EarlyWriteLock, note_wal_re
 
 _PLAIN_BEGIN: Final = re.compile(r"\s*begin(\s+deferred)?(\s+transaction)?[\s;]*$", re.IGNORECASE)
 _TAKES_WRITE_LOCK: Final = re.compile(
-    r"\s*(insert|update|delete|replace|create|drop|alter|begin\s+(immediate|exclusive))\b", re.I
+    r"\s*(create|drop|alter|begin\s+(immediate|exclusive))\b", re.IGNORECASE
 )
+"""Matches the statements that take the write lock without changing rows."""
 _WRITE_LOCK_KEY: Final = "ciphermq_write_lock"
 _IN_MEMORY: Final = (None, "", ":memory:")
 
@@ -151,7 +153,7 @@ def _before_statement(connection: Any, cursor: Any, statement: str, *_: object) 
     cursors_of(connection).before(statement, cursor.connection)
     if (write_lock := connection.info.get(_WRITE_LOCK_KEY)) is not None:
         write_lock.before(statement, cursor.connection)
-    if _TAKES_WRITE_LOCK.match(statement):
+    if writes_rows(statement) or _TAKES_WRITE_LOCK.match(statement):
         note_writer(connection)
     elif _PLAIN_BEGIN.match(statement) and connection.engine.url.database not in _IN_MEMORY:
         _warn_of_plain_begin()
