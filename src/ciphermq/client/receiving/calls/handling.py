@@ -30,6 +30,9 @@ the pause.
 REQUEUE_PAUSE_MAX: Final = 30.0  # limit
 """The longest pause after a `Requeue`, so that work resumes soon after a database is back."""
 
+STOPPING: Final = "the service stops before the call has begun"
+"""The text of a `Requeue` that is no outage, and so is not logged."""
+
 KeyFunction = Callable[[Message], Hashable]
 
 _NOT_RUN: Final = (CoroutineType, GeneratorType, AsyncGeneratorType)
