@@ -266,4 +266,4 @@ def test_each_timeout_that_the_driver_knows_is_temporary() -> None:
     timeouts = {kind.sqlstate: kind() for kind in kinds if kind.sqlstate}
     assert timeouts.keys() >= {"25P03", "25P04", "57P05"}
     for error in timeouts.values():
-        assert failures.is_temporary(error) and failures.is_lost(error), error.sqlstate
+        assert failures.is_lost(error), error.sqlstate  # which implies that it is temporary

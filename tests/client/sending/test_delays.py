@@ -51,7 +51,7 @@ def test_the_due_time_comes_from_delay_or_at() -> None:
     assert due_ms(NOW, 1.5, None) == NOW + 1500
     at = datetime.fromtimestamp(NOW / 1000 + 60, UTC)
     assert due_ms(NOW, None, at) == NOW + 60_000
-    assert due_ms(NOW, None, at.astimezone().replace(tzinfo=None)) == NOW + 60_000
+    assert due_ms(NOW, None, at.astimezone()) == NOW + 60_000
     assert due_ms(NOW, None, BEFORE) == 0
     assert due_ms(NOW, None, BEFORE, NOW + 1) == 0
 
@@ -64,6 +64,7 @@ def test_the_due_time_comes_from_delay_or_at() -> None:
         (float("nan"), None, "nan"),
         ("5m", None, "'5m'"),
         (1, BEFORE, "both"),
+        (None, BEFORE.replace(tzinfo=None), "astimezone"),
         (None, "2027-01-01", "'2027-01-01'"),
         (None, datetime.max.replace(tzinfo=UTC), "365"),
         (366 * 86_400, None, "365.*366"),

@@ -81,9 +81,8 @@ def expiry_ms(sent_ms: int, ttl: Seconds | None) -> int:
 def due_ms(sent_ms: int, delay: Seconds | None, at: datetime | None, expires_ms: int = 0) -> int:
     """Return when a message sent at `sent_ms` may be delivered: after `delay`, or at `at`.
 
-    Returns 0 if the message may be delivered at once, as when `at` is in the past. A time without a
-    time zone is local time. Raises `UsageError` for an invalid delay, and for a message that would
-    expire before it is due.
+    Returns 0 if the message may be delivered at once, as when `at` is in the past. Raises
+    `UsageError` for an invalid delay, and for a message that would expire before it is due.
     """
     if delay is None and at is None:
         return 0
@@ -120,6 +119,13 @@ def _days_and_time(milliseconds: int) -> str:
 def _timestamp(at: object) -> int:
     if not isinstance(at, datetime):
         raise arguments.wrong("at", "a datetime", at, quote=True)
+    if at.utcoffset() is None:
+        # Many database columns return UTC times without their zone, and Python would take those
+        # for local times.
+        raise UsageError(
+            f"`at` needs a time zone, and {at} has none: write `at.replace(tzinfo=UTC)` if it is "
+            "in UTC, or `at.astimezone()` if it is local time"
+        )
     try:
         return round(at.timestamp() * 1000)
     except (ValueError, OverflowError, OSError) as error:

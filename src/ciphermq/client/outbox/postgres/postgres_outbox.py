@@ -154,8 +154,7 @@ class PostgresOutbox(OutboxBase):
             ttl: The time to live, counted from now, or None for no expiry.
             delay: How long the broker waits before it delivers, at most 365 days. Without receipts,
                 the delay must also fit within the receiver's `max_retention_days`.
-            at: When the broker delivers, instead of `delay`. A time without a time zone is local
-                time.
+            at: When the broker delivers, instead of `delay`. It needs a time zone.
             key: An ordering key. Messages with the same key, receiver and queue take effect in
                 order: each is sent only when the one before has its receipt. A key needs receipts,
                 and can't be combined with `ttl`.
@@ -212,8 +211,7 @@ class PostgresOutbox(OutboxBase):
             ttl: The time to live, counted from now, or None for no expiry.
             delay: How long the broker waits before it delivers, at most 365 days. Without receipts,
                 the delay must also fit within the receiver's `max_retention_days`.
-            at: When the broker delivers, instead of `delay`. A time without a time zone is local
-                time.
+            at: When the broker delivers, instead of `delay`. It needs a time zone.
             source: A name for where the messages were read from.
             position: How far `source` has been read. It is stored in the same transaction, so that
                 `position` tells where to continue after a crash.
@@ -270,8 +268,7 @@ class PostgresOutbox(OutboxBase):
             ttl: The time to live, counted from now, or None for no expiry.
             delay: How long the broker waits before it delivers, at most 365 days. Without receipts,
                 the delay must also fit within the receiver's `max_retention_days`.
-            at: When the broker delivers, instead of `delay`. A time without a time zone is local
-                time.
+            at: When the broker delivers, instead of `delay`. It needs a time zone.
             key: An ordering key. Messages with the same key, receiver and queue take effect in
                 order: each is sent only when the one before has its receipt. A key needs receipts,
                 and can't be combined with `ttl`.
@@ -331,8 +328,7 @@ class PostgresOutbox(OutboxBase):
             ttl: The time to live, counted from now, or None for no expiry.
             delay: How long the broker waits before it delivers, at most 365 days. Without receipts,
                 the delay must also fit within the receiver's `max_retention_days`.
-            at: When the broker delivers, instead of `delay`. A time without a time zone is local
-                time.
+            at: When the broker delivers, instead of `delay`. It needs a time zone.
             source: A name for where the messages were read from.
             position: How far `source` has been read. It is stored in the same transaction, so that
                 `position` tells where to continue after a crash.
