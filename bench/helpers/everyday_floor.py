@@ -25,7 +25,7 @@ from bench.helpers.everyday_clients import Note, SendingClient
 from ciphermq._common import system
 from ciphermq._common.clock import now_ms
 from ciphermq.client.identity.identity import Identity
-from ciphermq.crypto.sealing.open import open_batch
+from ciphermq.crypto.sealing.open import verify_batch
 from ciphermq.crypto.sealing.seal import BatchSealer, ReceiverKey
 from ciphermq.deployment import Deployment
 from ciphermq.protocol import ids
@@ -87,9 +87,8 @@ class _End:
         if not size:
             return b"", durable, request
         own, sealed = self._own, await self._reader.readexactly(size)
-        opened = open_batch(
-            sealed, receiver=own.name, keyring=own.keyring, verifier=own.verifier, now_ms=now_ms()
-        )
+        batch = verify_batch(sealed, receiver=own.name, verifier=own.verifier, now_ms=now_ms())
+        opened = batch.open(batch.unwrap(own.keyring))
         return opened.messages.payload(0), durable, request
 
     def close(self) -> None:

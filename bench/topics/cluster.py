@@ -132,7 +132,7 @@ def _fast(cluster: LocalCluster, messages: int) -> dict[str, Any]:
     """Send through the servers, from one process to another."""
     return queue.between_clients(
         cluster.stage,
-        cluster.server_pids,
+        [server.pid for server in cluster.servers.values()],
         "none",
         messages,
         PAYLOAD,

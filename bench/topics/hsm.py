@@ -25,6 +25,7 @@ from ciphermq.client.identity.identity import Identity
 from ciphermq.crypto.keystore import keys
 from ciphermq.crypto.keystore.pkcs11 import wrapping
 from ciphermq.crypto.keystore.pkcs11.opener import TokenOpener
+from ciphermq.crypto.keystore.pkcs11.session import thread_of
 from ciphermq.crypto.keystore.pkcs11.signer import TokenSigningKey
 from ciphermq.crypto.keystore.pkcs11.token import Token
 from ciphermq.crypto.keystore.signatures import sign
@@ -131,7 +132,10 @@ def _path(directory: Path, soft: SoftToken, kept: tuple[str, ...], messages: int
 
 def _calls(identity: Identity) -> dict[str, int]:
     token = getattr(identity.current_key, "token", None)
-    return token.call_counts() if token is not None else {}
+    if token is None:
+        return {}
+    with thread_of(token.address.module).calls.lock() as calls:
+        return dict(calls)
 
 
 def _since(identity: Identity, before: dict[str, int]) -> dict[str, int]:

@@ -19,9 +19,10 @@ from ciphermq.crypto.keystore.files import FileOpener
 from ciphermq.crypto.keystore.keyring import Keyring
 from ciphermq.crypto.pki.verify import ChainVerifier
 from ciphermq.crypto.sealing import derivation
-from ciphermq.crypto.sealing.open import open_batch, verify_batch
+from ciphermq.crypto.sealing.open import verify_batch
 from ciphermq.errors import BadSignature
 from ciphermq.protocol.suites import Suite
+from support.security.sealing import open_batch
 
 VECTORS = json.loads((Path(__file__).parents[1] / "vectors" / "amqp.json").read_text())
 KEYS = VECTORS["keys"]

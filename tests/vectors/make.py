@@ -27,7 +27,6 @@ from ciphermq.crypto.keystore.files import FileOpener
 from ciphermq.crypto.pki import names, profiles
 from ciphermq.crypto.pki.verify import ChainVerifier
 from ciphermq.crypto.sealing import derivation
-from ciphermq.crypto.sealing.open import open_batch
 from ciphermq.crypto.sealing.seal import assemble
 from ciphermq.errors import BatchError
 from ciphermq.protocol import envelope
@@ -43,6 +42,7 @@ from support.security.sealing import (
     MemoryAuthority,
     Party,
     Recipe,
+    open_batch,
 )
 
 TARGET = Path(__file__).with_name("batches.json")

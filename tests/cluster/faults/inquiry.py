@@ -47,7 +47,7 @@ def inquire(stage: Stage, traffic: Traffic, texts: list[str], say: Callable[[str
         node.end()
         node.start()
         stage.recover()
-    traffic.wait_for_confirmed(stage.timeout)
+    wait_for_confirmed(traffic, stage.timeout)
     places = _say_queues(stage, say)
     for text, batch in _batches(traffic, texts).items():
         where = ", ".join(places.get(batch, ["no queue"]))
@@ -97,3 +97,22 @@ def _say_queues(stage: Stage, say: Callable[[str], None]) -> dict[str, list[str]
                 why = f" ({state['dead']})" if "dead" in state else ""
                 places.setdefault(state["id"], []).append(name + why)
     return places
+
+
+def wait_for_confirmed(
+    traffic: Traffic, timeout: float, *, without: Collection[str] = ()
+) -> list[str]:
+    """Wait for all messages confirmed so far, except those in `without`.
+
+    Return the messages that are still missing after `timeout` seconds without progress.
+    """
+    left = [text for text in traffic.missing_texts() if text not in without]
+    changed = time.monotonic()
+    while left and time.monotonic() - changed < timeout:
+        if traffic.error is not None:
+            raise traffic.error
+        time.sleep(0.05)
+        before, left = left, [text for text in left if text not in traffic.received]
+        if left != before:
+            changed = time.monotonic()
+    return left

@@ -12,7 +12,7 @@ from typing import Any
 import msgspec
 
 from ciphermq.cluster.demo.traffic import Traffic
-from cluster.faults.inquiry import describe, inquire
+from cluster.faults.inquiry import describe, inquire, wait_for_confirmed
 from cluster.faults.kinds import KINDS
 from cluster.faults.stage import NoRecovery, Stage, StageOptions
 
@@ -134,7 +134,7 @@ def _look_for_missing(
         for traffic in stage.traffic:
             pauses.enter_context(traffic.paused())
         for traffic in stage.traffic:
-            if texts := traffic.wait_for_confirmed(stage.timeout, without=lost[traffic]):
+            if texts := wait_for_confirmed(traffic, stage.timeout, without=lost[traffic]):
                 inquire(stage, traffic, texts, say)
                 stuck += sum(text in traffic.received for text in texts)
                 lost[traffic].update(text for text in texts if text not in traffic.received)

@@ -14,7 +14,7 @@ import pytest
 
 import ciphermq
 from ciphermq._common import limits
-from ciphermq._common.audit.heads import read_heads
+from ciphermq._common.audit.heads import read_witness
 from ciphermq._common.audit.verify import verify
 from ciphermq.cli.main import run
 from ciphermq.client.identity.files import AUDIT_HEADS
@@ -147,7 +147,7 @@ async def test_the_first_client_after_a_start_receives_a_head(
             before = broker.server.audit.head.number
             async with client(deployment, broker, "bob"):
                 pass
-        head = read_heads(deployment.load("bob").path / AUDIT_HEADS)[-1]
+        head = read_witness(deployment.load("bob").path / AUDIT_HEADS).heads[-1]
         assert head.number == before
     assert verify(broker.settings.storage.audit_directory, [head]).problems == []
 
@@ -162,15 +162,15 @@ async def test_servers_behind_one_url_have_a_trail_each(
     ):
         url = f"{one.url},127.0.0.1:{other.port}"
         async with asyncio.timeout(20):
-            while len(read_heads(path)) < 2:  # each connection is to one of them, by chance
+            while len(read_witness(path).heads) < 2:  # each connection is to one of them, by chance
                 async with ciphermq.connect(url, identity=deployment.load("bob")):
                     pass
     for broker in (one, other):
-        found = verify(broker.settings.storage.audit_directory, read_heads(path))
+        found = verify(broker.settings.storage.audit_directory, read_witness(path).heads)
         assert found.problems == []
         assert found.proved
         assert found.other_trails == 1
-    assert {head.broker for head in read_heads(path)} == {one.url, other.url}
+    assert {head.broker for head in read_witness(path).heads} == {one.url, other.url}
 
 
 async def test_messages_are_no_entries(deployment: Deployment) -> None:
@@ -202,7 +202,7 @@ def test_a_client_proves_that_the_trail_was_shortened(
         for _ in range(3):
             assert run(["status", "--identity", "admin"]) == 0
     trail = str(broker.settings.storage.audit_directory)
-    (head,) = read_heads(deployment.load("admin").path / AUDIT_HEADS)
+    (head,) = read_witness(deployment.load("admin").path / AUDIT_HEADS).heads
     assert run(["audit", "verify", trail, "--home", str(deployment.home)]) == 0
     assert f"entry {head.number}" in capsys.readouterr().out
     assert run(["audit", "show", trail, "--by", "admin", "--event", "status", "--json"]) == 0

@@ -18,7 +18,7 @@ import pytest
 from ciphermq._common import limits
 from ciphermq._common.audit.entries import AUDIT_LINE, Event, TrailHead, make_line
 from ciphermq._common.audit.files import TrailFiles
-from ciphermq._common.audit.heads import AUDIT_HEADS, KeptHead, dump, keep_head, read_heads
+from ciphermq._common.audit.heads import AUDIT_HEADS, KeptHead, dump, keep_head, read_witness
 from ciphermq._common.audit.trail import AUDIT_BURST, Trail
 from ciphermq._common.audit.verify import Verdict, verify
 from ciphermq._common.clock import now_ms
@@ -270,7 +270,7 @@ def test_a_url_of_several_servers_can_have_heads_of_several_trails(
     path.write_bytes(dump(both))
     assert keep_head(path, ours, "cmq://a", 1) == ""
     assert keep_head(path, others, "cmq://b", 1) == ""
-    assert [head.broker for head in read_heads(path)] == ["cmq://a", "cmq://b"]
+    assert [head.broker for head in read_witness(path).heads] == ["cmq://a", "cmq://b"]
     assert "it is a new one" in keep_head(path, TrailHead("2" * 32, 1, "a" * 64), "cmq://b", 2)
 
 
@@ -281,14 +281,14 @@ def test_a_client_keeps_the_newest_head(tmp_path: Path) -> None:
     assert keep_head(path, first, BROKER, 2) == "it ends with entry 5, and had entry 9 before"
     other = TrailHead("0" * 32, 9, "c" * 64)
     assert keep_head(path, other, BROKER, 3) == "its entry 9 is not the one it had before"
-    assert read_heads(path) == [KeptHead("0" * 32, 9, "b" * 64, BROKER, 1)]
+    assert read_witness(path).heads == [KeptHead("0" * 32, 9, "b" * 64, BROKER, 1)]
     assert "it is a new one" in keep_head(path, TrailHead("1" * 32, 1, "a" * 64), BROKER, 4)
     for number in range(100):
         keep_head(path, TrailHead(f"{number:032}", 1, "a" * 64), f"cmq://{number}", 5)
-    assert len(read_heads(path)) == AUDIT_HEADS
+    assert len(read_witness(path).heads) == AUDIT_HEADS
     path.write_text("{")
     with pytest.raises(AuditError, match="read"):
-        read_heads(path)
+        read_witness(path)
 
 
 # --- who writes, and how much ------------------------------------------------------------------

@@ -14,7 +14,7 @@ from ciphermq._common import limits
 from ciphermq._common.audit import heads
 from ciphermq._common.audit.entries import Event, TrailHead, format_time, hash_of
 from ciphermq._common.audit.files import TrailFiles
-from ciphermq._common.audit.heads import keep_head, read_heads, read_witness
+from ciphermq._common.audit.heads import keep_head, read_witness
 from ciphermq._common.audit.verify import Verdict, verify
 from ciphermq._common.clock import now_ms
 from ciphermq.cli.main import run
@@ -65,7 +65,7 @@ def test_a_rewrite_of_any_seen_entry_shows_after_later_heads(tmp_path: Path, eve
         forged.now_ms = honest.now_ms
         rewrite(forged.directory, number, by="alice")
         newest = forged.see(3, every_ms=every_ms)
-        assert verify(forged.directory, read_heads(forged.path)).proved == newest
+        assert verify(forged.directory, read_witness(forged.path).heads).proved == newest
         assert not forged.verdict().sound, number
     newest = honest.see(3, every_ms=every_ms)
     found = honest.verdict()
@@ -92,7 +92,7 @@ def test_invented_trails_push_no_head_out(watched: Watched, replaced: bool) -> N
         rewrite(watched.directory, 2, by="alice")
     for number in range(heads.AUDIT_HEADS):
         keep_head(watched.path, TrailHead(f"{number:032}", 1, "a" * 64), f"cmq://{number}", 5)
-    assert BROKER not in {head.broker for head in read_heads(watched.path)}
+    assert BROKER not in {head.broker for head in read_witness(watched.path).heads}
     watched.see(2)
     assert not watched.verdict().sound
 
@@ -173,7 +173,7 @@ async def test_heads_stored_out_of_order_raise_no_false_alarm(
         assert numbers[0] < numbers[1]
         assert not [each for each in caplog.messages if "audit trail" in each]
         # A broker that really goes back is still reported.
-        seen = read_heads(deployment.identity("worker") / AUDIT_HEADS)[-1]
+        seen = read_witness(deployment.identity("worker") / AUDIT_HEADS).heads[-1]
         await broker.until(lambda _: now_ms() > seen.seen_ms)
         shortened = type("Shortened", (type(broker.server.audit),), {})
         shortened.head = property(lambda _: TrailHead(seen.trail, 1, "0" * 64), lambda *_: None)

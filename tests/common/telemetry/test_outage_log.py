@@ -32,10 +32,8 @@ def test_the_beginning_each_new_reason_and_the_end_are_logged(outage, time, capl
     for reason in ["refused"] * 20 + ["starting", "refused"] * 20:
         outage.error("it fails", reason=reason)
         time.now += 1
-    assert outage.is_failing
     outage.end()
     outage.end()
-    assert not outage.is_failing
     outage.warning("it fails", reason="refused")
     assert lines(caplog) == [
         ("ERROR", "it fails place=db reason=refused"),

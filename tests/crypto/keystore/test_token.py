@@ -452,10 +452,10 @@ def test_one_session_serves_all(hsm: SoftHsm, faults: Faults) -> None:
 def test_calls_are_counted_by_what_they_are_for(hsm: SoftHsm) -> None:
     token = hsm.token()
     opener = TokenOpener.make(token)
-    before = token.call_counts()
+    before = hsm.call_counts()
     for _ in range(5):
         assert opens(opener)
-    after = token.call_counts()
+    after = hsm.call_counts()
     assert after["ecdh"] - before["ecdh"] == 5
     assert {what for what in after if after[what] != before.get(what, 0)} == {"ecdh"}
 

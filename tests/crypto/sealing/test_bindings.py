@@ -9,12 +9,12 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from ciphermq.crypto.keystore import keys
 from ciphermq.crypto.pki.verify import ChainVerifier
 from ciphermq.crypto.sealing import derivation
-from ciphermq.crypto.sealing.open import open_batch, verify_batch
+from ciphermq.crypto.sealing.open import verify_batch
 from ciphermq.crypto.sealing.seal import seal
 from ciphermq.errors import BadSignature, WrapRefused
 from ciphermq.protocol import envelope
 from ciphermq.protocol.body import Body
-from support.security.sealing import BATCH_ID, NOW_MS, Party, Recipe
+from support.security.sealing import BATCH_ID, NOW_MS, Party, Recipe, open_batch
 
 
 def test_the_public_commitment_does_not_decrypt_the_body(recipe: Recipe) -> None:

@@ -11,7 +11,6 @@ from hypothesis import strategies as st
 from ciphermq.crypto.keystore import keys
 from ciphermq.crypto.keystore.encapsulation import HybridEncapsulator
 from ciphermq.crypto.pki.verify import ChainVerifier
-from ciphermq.crypto.sealing.open import open_batch
 from ciphermq.crypto.sealing.seal import ENCAPSULATION_LIFETIME, BatchSealer
 from ciphermq.errors import WrapRefused
 from ciphermq.protocol import envelope, ids
@@ -19,7 +18,7 @@ from ciphermq.protocol.body import Body
 from ciphermq.protocol.suites import Suite
 from support.hookless_fork import each_fork, in_child
 from support.security import hpke
-from support.security.sealing import NOW_MS, Party
+from support.security.sealing import NOW_MS, Party, open_batch
 
 HYBRID = Suite.MLKEM768_X25519
 PRIVATE = keys.generate(HYBRID)

@@ -16,10 +16,9 @@ from ciphermq import errors
 from ciphermq._common import limits
 from ciphermq.crypto.keystore.keyring import Keyring
 from ciphermq.crypto.pki.verify import ChainVerifier
-from ciphermq.crypto.sealing.open import open_batch
 from ciphermq.protocol.envelope import ReceiverRef
 from ciphermq.protocol.suites import Suite
-from support.security.sealing import DAY_MS, NOW_MS, MemoryAuthority, Party, Recipe
+from support.security.sealing import DAY_MS, NOW_MS, MemoryAuthority, Party, Recipe, open_batch
 
 SKEW_MS = limits.CLOCK_SKEW * 1000
 

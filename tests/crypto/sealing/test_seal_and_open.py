@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from ciphermq._common import limits
 from ciphermq.crypto.keystore.keyring import Keyring
 from ciphermq.crypto.pki.verify import ChainVerifier
-from ciphermq.crypto.sealing.open import OpenedBatch, SessionKeys, open_batch, verify_batch
+from ciphermq.crypto.sealing.open import OpenedBatch, SessionKeys, verify_batch
 from ciphermq.crypto.sealing.seal import ReceiverKey, seal
 from ciphermq.errors import (
     BatchTooLarge,
@@ -25,7 +25,7 @@ from ciphermq.protocol import envelope, ids
 from ciphermq.protocol.body import Body
 from ciphermq.protocol.message import OutgoingMessage
 from ciphermq.protocol.suites import Suite
-from support.security.sealing import NOW_MS, MemoryAuthority, Party
+from support.security.sealing import NOW_MS, MemoryAuthority, Party, open_batch
 
 MESSAGES = [
     OutgoingMessage(b"plain", sent_ms=NOW_MS - 5),

@@ -23,7 +23,7 @@ from hypothesis import strategies as st
 from ciphermq.crypto.keystore.keyring import Keyring
 from ciphermq.crypto.pki.verify import ChainVerifier
 from ciphermq.crypto.sealing import derivation
-from ciphermq.crypto.sealing.open import OpenedBatch, open_batch
+from ciphermq.crypto.sealing.open import OpenedBatch
 from ciphermq.errors import (
     BadSignature,
     BatchError,
@@ -38,7 +38,7 @@ from ciphermq.errors import (
 )
 from ciphermq.protocol import envelope
 from ciphermq.protocol.body import Body
-from support.security.sealing import BATCH_ID, NOW_MS, Party, Recipe
+from support.security.sealing import BATCH_ID, NOW_MS, Party, Recipe, open_batch
 
 
 class Parts(NamedTuple):

@@ -16,7 +16,6 @@ from ciphermq.crypto.keystore.files import FileOpener
 from ciphermq.crypto.keystore.keyring import Keyring
 from ciphermq.crypto.pki.verify import ChainVerifier
 from ciphermq.crypto.sealing import derivation
-from ciphermq.crypto.sealing.open import open_batch
 from ciphermq.crypto.sealing.seal import assemble
 from ciphermq.protocol import envelope
 from ciphermq.protocol.body import Body
@@ -24,7 +23,7 @@ from ciphermq.protocol.envelope import Header, ReceiverRef
 from ciphermq.protocol.message import OutgoingMessage
 from ciphermq.protocol.suites import Suite
 from support.security import hpke
-from support.security.sealing import DeterministicSigner
+from support.security.sealing import DeterministicSigner, open_batch
 
 PATH = Path(__file__).parents[2] / "vectors" / "batches.json"
 VECTORS = json.loads(PATH.read_text(encoding="utf-8"))

@@ -13,9 +13,9 @@ from ciphermq.crypto import key_records
 from ciphermq.crypto.keystore.files import FileOpener
 from ciphermq.crypto.keystore.keyring import Keyring
 from ciphermq.crypto.pki.verify import ChainVerifier
-from ciphermq.crypto.sealing.open import open_batch
 from ciphermq.errors import BatchError, KeyRecordError
 from ciphermq.protocol.suites import Suite
+from support.security.sealing import open_batch
 
 VECTORS = Path(__file__).parents[2] / "vectors"
 FORMER_USAGE = x509.ObjectIdentifier("2.25.272402170948052064726047398667311455824")

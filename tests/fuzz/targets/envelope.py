@@ -18,7 +18,6 @@ from ciphermq.crypto import group_records, key_records
 from ciphermq.crypto.keystore import keys
 from ciphermq.crypto.pki.verify import ChainVerifier
 from ciphermq.crypto.sealing import derivation, groups
-from ciphermq.crypto.sealing.open import open_batch
 from ciphermq.crypto.sealing.seal import assemble
 from ciphermq.errors import BatchError, KeyRecordError
 from ciphermq.protocol import (
@@ -40,7 +39,7 @@ from fuzz.outcome import no_refusal
 from fuzz.targets import _pki
 from fuzz.targets._frames import DEAD
 from support.security import hpke
-from support.security.sealing import DAY_MS, NOW_MS, SESSION_KEY, Recipe
+from support.security.sealing import DAY_MS, NOW_MS, SESSION_KEY, Recipe, open_batch
 
 COVERS = (
     "ciphermq.protocol.envelope",

@@ -33,7 +33,6 @@ from ciphermq.client.outbox.sqlite.sqlite_tables import SqliteRelayDatabase
 from ciphermq.client.sending.sealing import Sealer
 from ciphermq.crypto.receipts import VerifiedReceipt
 from ciphermq.crypto.sealing import rows as row_format
-from ciphermq.crypto.sealing.open import open_batch
 from ciphermq.crypto.sealing.seal import ReceiverKey, seal
 from ciphermq.errors import BadRequest, CipherMQError
 from ciphermq.protocol import ids, receipt
@@ -42,7 +41,7 @@ from ciphermq.protocol.receipt import Receipt, ranges_of
 from fuzz import inputs
 from fuzz.outcome import no_refusal
 from fuzz.targets import _pki
-from support.security.sealing import DAY_MS, NOW_MS
+from support.security.sealing import DAY_MS, NOW_MS, open_batch
 
 COVERS = (
     "ciphermq.crypto.sealing.rows",

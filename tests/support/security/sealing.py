@@ -20,10 +20,11 @@ from ciphermq.crypto.keystore.signatures import FileSigner
 from ciphermq.crypto.pki import profiles
 from ciphermq.crypto.pki.verify import ChainVerifier
 from ciphermq.crypto.sealing import derivation
+from ciphermq.crypto.sealing.open import OpenedBatch, SessionKeys, verify_batch
 from ciphermq.crypto.sealing.seal import ReceiverKey
 from ciphermq.protocol import envelope
 from ciphermq.protocol.body import Body
-from ciphermq.protocol.envelope import Header, ReceiverRef
+from ciphermq.protocol.envelope import Buffer, Header, ReceiverRef
 from ciphermq.protocol.message import OutgoingMessage
 from ciphermq.protocol.suites import Suite
 
@@ -32,6 +33,20 @@ DAY_MS = limits.DAY * 1000
 BATCH_ID = bytes.fromhex("01a3185c5000700080000000000f0000")
 SESSION_KEY = bytes(range(32))
 DER = serialization.Encoding.DER
+
+
+def open_batch(
+    sealed: Buffer,
+    *,
+    receiver: str,
+    keyring: Keyring,
+    verifier: ChainVerifier,
+    now_ms: int,
+    session_keys: SessionKeys | None = None,
+) -> OpenedBatch:
+    """Verify `sealed`, unwrap its session key and decrypt it, as a receiver does."""
+    batch = verify_batch(sealed, receiver=receiver, verifier=verifier, now_ms=now_ms)
+    return batch.open(batch.unwrap(keyring, session_keys))
 
 
 class DeterministicSigner(FileSigner):

@@ -65,6 +65,11 @@ class SoftHsm:
         """Where the token is."""
         return TokenAddress(str(self.module), self.label)
 
+    def call_counts(self) -> dict[str, int]:
+        """Return how many calls this process has made through the token's module, by operation."""
+        with thread_of(self.token().address.module).calls.lock() as calls:
+            return dict(calls)
+
     def token(self, pin: str = PIN, **options: float) -> Token:
         """The token, as the program uses it."""
         return Token(self.address, Pin(pin), **options)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from ciphermq import Client
-from ciphermq._common.audit.heads import read_heads
+from ciphermq._common.audit.heads import read_witness
 from ciphermq._common.clock import now_ms
 from ciphermq.client.identity.files import AUDIT_HEADS
 from ciphermq.crypto.keystore.interface import Signer
@@ -193,7 +193,7 @@ async def test_cant_rewrite_the_audit_trail_unnoticed(
         broker.server.audit.note("purged", by="admin")
         await broker.until(lambda _: broker.server.audit.head.number > before, 60)
         await (await join("alice")).close()
-        return read_heads(heads)[-1].number
+        return read_witness(heads).heads[-1].number
 
     await alice_sees_a_later_head()
     seen = await alice_sees_a_later_head()

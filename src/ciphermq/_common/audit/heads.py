@@ -141,14 +141,6 @@ def read_witness(path: Path) -> HeadFile:
         raise AuditError(f"the audit trail hashes in {path} can't be read: {error}") from error
 
 
-def read_heads(path: Path) -> list[KeptHead]:
-    """Return the number and hash of the last entry that a client has seen of each trail.
-
-    Raises `AuditError` if the file can't be read.
-    """
-    return read_witness(path).heads
-
-
 def dump(heads: list[KeptHead]) -> bytes:
     """Encode `heads` in the format of a `HeadFile`."""
     return _encode({"format": _FORMAT, "heads": heads})

@@ -68,11 +68,6 @@ class OutageLog:
         self._last_line = 0.0
         self._allowance = float(BURST)
 
-    @property
-    def is_failing(self) -> bool:
-        """Whether the latest attempt has failed."""
-        return self._began is not None
-
     def warning(self, event: str, **fields: Any) -> None:
         """Note a failure, and log it as a warning if it is news or a reminder is due.
 

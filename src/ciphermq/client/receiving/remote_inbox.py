@@ -33,7 +33,7 @@ class RemoteInbox(InboxBase):
 
     @abstractmethod
     async def admit_async(
-        self, arrivals: Sequence[UnsealedBatch], teller: AckFlusher
+        self, arrivals: Sequence[UnsealedBatch], flusher: AckFlusher
     ) -> list[Batch]:
         """Internal: do what `admit` does.
 

@@ -115,27 +115,22 @@ class LocalCluster:
             }
             for number, address in enumerate(addresses, 1)
         ]
-        self._servers: dict[int, CommandProcess] = {}
+        self.servers: dict[int, CommandProcess] = {}
         for number in range(SERVERS):
             self.start_server(number)
 
     def start_server(self, number: int) -> None:
         """Start server 0 or 1, and wait until it is ready."""
-        self._servers[number] = self.stage.broker(
+        self.servers[number] = self.stage.broker(
             self._settings[number],
             name=server_name(number),
             place=self._places[number],
             module=self._server_module,
         )
 
-    @property
-    def server_pids(self) -> list[int]:
-        """The process ids of the servers."""
-        return [server.pid for server in self._servers.values()]
-
     def kill_server(self, number: int) -> None:
         """Kill a server with SIGKILL. Its clients fail over to the other server."""
-        self._servers[number].kill()
+        self.servers[number].kill()
 
     def kill_node(self, number: int) -> None:
         """Kill a node with SIGKILL, after waiting until every queue has a quorum without it."""

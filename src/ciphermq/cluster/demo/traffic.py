@@ -6,7 +6,7 @@ import asyncio
 import threading
 import time
 from collections import deque
-from collections.abc import Container, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
 from itertools import pairwise
 from pathlib import Path
@@ -78,7 +78,7 @@ class Traffic:
         self._stopping = threading.Event()
         self._paused = threading.Event()
         self._cancelled = threading.Event()
-        self._error: BaseException | None = None
+        self.error: BaseException | None = None
         self._thread = threading.Thread(target=self._work, name="traffic", daemon=True)
 
     def __enter__(self) -> Self:
@@ -99,8 +99,8 @@ class Traffic:
             self._cancelled.set()
             self._thread.join(_CANCEL_TIMEOUT)
             raise
-        if self._error is not None:
-            raise self._error
+        if self.error is not None:
+            raise self.error
 
     @property
     def missing(self) -> int:
@@ -136,8 +136,8 @@ class Traffic:
         wanted = len(self.received) + messages
         deadline = time.monotonic() + timeout
         while len(self.received) < wanted:
-            if self._error is not None:
-                raise self._error
+            if self.error is not None:
+                raise self.error
             if time.monotonic() > deadline:
                 raise WaitTimeout(
                     f"{self.receiver} has not got {messages} messages within {timeout:g} s"
@@ -153,29 +153,13 @@ class Traffic:
         finally:
             self._paused.clear()
 
-    def wait_for_confirmed(self, timeout: float, *, without: Container[str] = ()) -> list[str]:
-        """Wait for all messages confirmed so far, except those in `without`.
-
-        Return the messages that are still missing after `timeout` seconds without progress.
-        """
-        left = [text for text in self.missing_texts() if text not in without]
-        changed = time.monotonic()
-        while left and time.monotonic() - changed < timeout:
-            if self._error is not None:
-                raise self._error
-            time.sleep(_POLL_INTERVAL)
-            before, left = left, [text for text in left if text not in self.received]
-            if left != before:
-                changed = time.monotonic()
-        return left
-
     # --- in the background thread -------------------------------------------------------------
 
     def _work(self) -> None:
         try:
             asyncio.run(self._run())
         except BaseException as error:  # noqa: BLE001 - raised again by the caller's thread
-            self._error = error
+            self.error = error
 
     async def _run(self) -> None:
         passing = asyncio.create_task(self._pass_messages())

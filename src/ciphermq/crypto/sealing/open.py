@@ -132,7 +132,7 @@ class VerifiedBatch:
     def unwrap(self, keyring: Keyring, session_keys: SessionKeys | None = None) -> bytes:
         """Return the batch's session key, from the cache `session_keys` or by decrypting it.
 
-        This is step 7 of the checks in `open_batch`. Raises `KeyMissing`, `WrapRefused` or
+        This is step 7, after the checks of `verify_batch`. Raises `KeyMissing`, `WrapRefused` or
         `TokenAway`.
         """
         if session_keys is not None and (known := session_keys.get(self._name)) is not None:
@@ -194,6 +194,9 @@ def verify_batch(
 ) -> VerifiedBatch:
     """Verify `sealed` for the client `receiver`. This needs no private key.
 
+    Opening a batch takes three calls in this order: this function, `VerifiedBatch.unwrap` and
+    `VerifiedBatch.open`. So the private key is used only for a batch that has passed these checks.
+
     `label` is the prefix of the signed bytes, which differs for each kind of batch. A batch that is
     dated in the future is normally refused. But if the caller knows when the batch was published,
     it can pass that time as `published_ms`. Any date up to that time is then accepted, allowing for
@@ -214,22 +217,3 @@ def verify_batch(
         published_ms=published_ms,
     )
     return VerifiedBatch(envelope, verified, receiver)
-
-
-def open_batch(
-    sealed: Buffer,
-    *,
-    receiver: str,
-    keyring: Keyring,
-    verifier: ChainVerifier,
-    now_ms: int,
-    session_keys: SessionKeys | None = None,
-) -> OpenedBatch:
-    """Open `sealed` for the client `receiver`: verify it, unwrap its session key and decrypt it.
-
-    Raises a subclass of `BatchError` if the batch is at fault and belongs in the dead letters, and
-    a subclass of `ReceiverFault` if this machine can't check or open the batch now.
-    """
-    batch = verify_batch(sealed, receiver=receiver, verifier=verifier, now_ms=now_ms)
-    # 7. The session key is unwrapped with the receiver's private key.
-    return batch.open(batch.unwrap(keyring, session_keys))

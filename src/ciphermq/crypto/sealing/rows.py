@@ -115,7 +115,7 @@ class RowKey:
         """Verify and decrypt a stored row key of the client `name`. This may wait for a token.
 
         Raises `RowForged` if another client has made the key. Otherwise raises the same errors as
-        `open_batch`.
+        `verify_batch` and `VerifiedBatch.unwrap`.
         """
         # The row key is stored as a sealed batch. If the clock was ahead when the key was made,
         # that batch is dated in the future, and `verify_batch` would normally refuse it. Passing

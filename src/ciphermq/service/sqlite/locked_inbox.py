@@ -29,9 +29,9 @@ class LockedInbox(Inbox):
     def is_thread_safe(self) -> bool:
         return True
 
-    def admit(self, arrivals: Sequence[UnsealedBatch], teller: AckFlusher) -> list[Batch]:
+    def admit(self, arrivals: Sequence[UnsealedBatch], flusher: AckFlusher) -> list[Batch]:
         with self._connection_lock:
-            return super().admit(arrivals, teller)
+            return super().admit(arrivals, flusher)
 
     def knows(self, arrival: UnsealedBatch) -> bool:
         with self._connection_lock:

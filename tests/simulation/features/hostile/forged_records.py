@@ -109,7 +109,9 @@ class ForgedRecords(Tricks):
         async with Application(self.world, _WITNESS).connected() as client:
             await client.register_key()
             self._crls += client.identity.verifier.revocation_lists
-        self._kept = heads.read_heads(self.world.deployment.identity(_WITNESS) / AUDIT_HEADS)
+        self._kept = heads.read_witness(
+            self.world.deployment.identity(_WITNESS) / AUDIT_HEADS
+        ).heads
         async with Application(self.world, _OWNER).connected() as client:
             await client.register_key()
             await client.rotate_key()

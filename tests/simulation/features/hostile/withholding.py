@@ -15,7 +15,6 @@ from msgspec.structs import replace
 
 import ciphermq
 from ciphermq._common.clock import now_ms
-from ciphermq.crypto.sealing.open import open_batch
 from ciphermq.protocol import bitmap
 from ciphermq.protocol.cmq2.frames import DeliverFrame, Error, Frame, List, Ok, PublishFrame
 from ciphermq.protocol.envelope import read_header
@@ -28,6 +27,7 @@ from simulation.ledger import Ledger, Sent
 from simulation.plan import DIRECT_SENDER, Plan
 from simulation.promises import breach_of, with_any_broker
 from simulation.world import World
+from support.security.sealing import open_batch
 
 
 class Withheld(NamedTuple):

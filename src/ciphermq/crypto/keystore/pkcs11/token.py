@@ -106,11 +106,6 @@ class Token:
     def __str__(self) -> str:
         return str(self.address)
 
-    def call_counts(self) -> dict[str, int]:
-        """Return how many calls this process has made through the token's module, by operation."""
-        with thread_of(self.address.module).calls.lock() as calls:
-            return dict(calls)
-
     # --- private keys ---------------------------------------------------------------------------
 
     def ecdh(self, key_id: bytes, point: bytes) -> bytes:
