@@ -29,14 +29,16 @@ from ciphermq.zmq import TlsReq, client_context
 URL = os.environ["DATABASE_URL"]
 
 settings.configure(
-    DATABASES={"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": "django.db"}}
+    DATABASES={
+        "default": {"ENGINE": "django.db.backends.sqlite3", "NAME": Path.cwd() / "django.db"}
+    }
 )
 django.setup()
 engine = sqlalchemy.create_engine(
     URL.replace("postgresql:", "postgresql+psycopg:"), poolclass=sqlalchemy.NullPool
 )
 
-on_sqlite = ciphermq.Service("shop", database="service.db")
+on_sqlite = ciphermq.Service("shop", database=Path.cwd() / "service.db")
 on_postgres = ciphermq.Service("shop", database=URL)
 on_django = ciphermq.Service("shop", database=connection)
 on_alchemy = ciphermq.Service("shop", database=engine)
