@@ -273,12 +273,18 @@ class _Messages:
         return self._before + message_id.encode() + self._after
 
 
-def _send(place: _Place, queue: str, way: Way, count: int) -> tuple[float, float]:
-    """Publish messages; return the start time and the time of the last answer."""
+def _declared(place: _Place, queue: str) -> _Lines:
+    """Connect, and declare the queue and its binding, as both sides of 1.x do."""
     lines = _Lines(place)
     lines.ask(f"declare_queue {queue}", b"Queue declared")
     lines.ask(f"declare_exchange {EXCHANGE}", b"Exchange declared")
     lines.ask(f"bind {queue} {EXCHANGE} {queue}", b"Queue bound")
+    return lines
+
+
+def _send(place: _Place, queue: str, way: Way, count: int) -> tuple[float, float]:
+    """Publish messages; return the start time and the time of the last answer."""
+    lines = _declared(place, queue)
     made = _Messages()
     bodies = [made.publish(f"{queue}-{number:08}") for number in range(count)]
     where = f"{EXCHANGE} {queue}".encode()
@@ -305,7 +311,7 @@ def _send(place: _Place, queue: str, way: Way, count: int) -> tuple[float, float
 
 def _receive(place: _Place, queue: str, count: int) -> float:
     """Receive and ack messages; return the time at which the last ack was confirmed."""
-    lines = _Lines(place)
+    lines = _declared(place, queue)
     lines.ask(f"consume {queue}", b"Subscribed to queue")
     confirmed = 0
     seen: set[bytes] = set()

@@ -19,25 +19,24 @@ from ciphermq.errors import CipherMQError
 from ciphermq.testing.postgres import USER, PostgresServer, binaries
 from ciphermq.testing.processes import CommandProcess, free_port
 
-EXAMPLE = Path(__file__).resolve().parent
-CONFIGURED_PORT = "7672"
+SERVER = Path("ciphermq/server")
+SENDER = Path("ciphermq/identities/sender_1")
+RECEIVER = Path("ciphermq/identities/receiver_1")
 TIMEOUT = 120
 
 
-def configure(port: int, postgres: PostgresServer | None) -> None:
-    """Copy the three configuration files with another port, and make the server's AES key."""
-    for name in ("config.toml", "sender/config.json", "receiver/config.json"):
-        Path(name).parent.mkdir(exist_ok=True)
-        Path(name).write_text((EXAMPLE / name).read_text().replace(CONFIGURED_PORT, str(port)))
-    Path("aes.key").touch(mode=0o600)
-    Path("aes.key").write_bytes(base64.b64encode(secrets.token_bytes(32)))
+def configure(postgres: PostgresServer | None) -> None:
+    """Switch on the debug log, and keep the tables in `postgres` if there is one."""
+    config = SERVER / "config.toml"
+    text = config.read_text().replace('level = "info"', 'level = "debug"')
     if postgres:
-        Path("config.toml").chmod(0o600)
-        with Path("config.toml").open("a") as config:
-            config.write(
-                f'\n[database]\nhost = "127.0.0.1"\nport = {postgres.port}\n'
-                f'user = "{USER}"\npassword = "{postgres.password}"\ndbname = "postgres"\n'
-            )
+        config.chmod(0o600)
+        text += (
+            f'\n[database]\nhost = "127.0.0.1"\nport = {postgres.port}\n'
+            f'user = "{USER}"\npassword = "{postgres.password}"\ndbname = "postgres"\n'
+            f'[encryption]\naes_key = "{base64.b64encode(secrets.token_bytes(32)).decode()}"\n'
+        )
+    config.write_text(text)
 
 
 def start(stack: ExitStack, command: str) -> CommandProcess:
@@ -56,7 +55,7 @@ def finish(process: CommandProcess) -> str:
 
 def connect_without_certificate(port: int) -> None:
     """Be refused by mutual TLS, so that the error log has a line to show."""
-    context = ssl.create_default_context(cafile="certs/ca.crt")
+    context = ssl.create_default_context(cafile=SERVER / "ca.crt")
     with (
         socket.create_connection(("127.0.0.1", port), TIMEOUT) as plain,
         suppress(ssl.SSLError, ConnectionError),
@@ -66,13 +65,11 @@ def connect_without_certificate(port: int) -> None:
 
 
 def exchange_messages(stack: ExitStack, port: int) -> None:
-    finish(start(stack, "ca make --out certs sender_1 receiver_1"))
-    finish(start(stack, "keys make --out receiver/keys"))
-    server = start(stack, "server --config config.toml")
+    server = start(stack, "server")
     server.wait_for("ciphermq ready on", TIMEOUT)
-    receiver = start(stack, "receiver --config receiver/config.json --count 3")
+    receiver = start(stack, f"receiver --config {RECEIVER}/config.json --count 3")
     receiver.wait_for("Subscribed to queue", TIMEOUT)
-    sender = start(stack, "sender --config sender/config.json --count 3")
+    sender = start(stack, f"sender --config {SENDER}/config.json --count 3")
     print(f"\n{finish(sender)}\n{finish(receiver)}")
     print("A monitor probes the port, and a client without a certificate tries to connect.")
     socket.create_connection(("127.0.0.1", port), TIMEOUT).close()
@@ -82,11 +79,11 @@ def exchange_messages(stack: ExitStack, port: int) -> None:
 
 
 def show_files() -> None:
-    received = Path("receiver/data/received_messages.jsonl")
+    received = RECEIVER / "data/received_messages.jsonl"
     print(f"\n== {received}\n{received.read_text()}", end="")
     first_id = json.loads(received.read_text().splitlines()[0])["message_id"]
     for level, wanted in {"info": first_id, "debug": '"DEBUG"', "error": '"ERROR"'}.items():
-        log = Path(f"logs/server_{level}.log")
+        log = SERVER / f"logs/{level}.log"
         shown = [line for line in log.read_text().splitlines() if wanted in line]
         print(f"\n== {log} (the lines with {wanted})", *shown, sep="\n")
 
@@ -98,7 +95,7 @@ def show_table(title: str, rows: list) -> None:
 
 
 def show_sqlite_tables() -> None:
-    with closing(sqlite3.connect("data/catalog.db")) as db:
+    with closing(sqlite3.connect(SERVER / "data/catalog.db")) as db:
         db.row_factory = sqlite3.Row
         for name, table in {"message_metadata": "messages", "public_keys": "onex_keys"}.items():
             rows = db.execute(f"SELECT * FROM {table}").fetchall()
@@ -123,7 +120,9 @@ def main() -> None:
             programs = binaries() or sys.exit("Install PostgreSQL (Debian: apt install postgresql)")
             postgres = stack.enter_context(PostgresServer(programs))
         port = free_port()
-        configure(port, postgres)
+        programs = "--sender sender_1 --receiver receiver_1"
+        finish(start(stack, f"init {programs} --port {port} --no-passphrase"))
+        configure(postgres)
         exchange_messages(stack, port)
         show_files()
         if postgres:

@@ -71,3 +71,22 @@ async def test_one_ack_settles_one_of_two_messages_with_the_same_id(servers: Ser
         assert await bob.ask("consume q") == "Subscribed to queue"
         assert await bob.hear() == second
         await bob.close()
+
+
+FILE_OF_1_X = ONE_X | {"CIPHERMQ_SERVER__CONNECTION_TYPE": "tls"}
+
+
+@pytest.mark.parametrize("servers", [FILE_OF_1_X], indirect=True, ids=["one_x"])
+async def test_a_senders_queue_passes_to_its_receiver_at_every_server(servers: Servers) -> None:
+    async with asyncio.timeout(200):
+        sender, elsewhere = await client(servers, 0, "bob"), await client(servers, 1, "bob")
+        for command in "declare_queue q", "declare_exchange x", "bind q x k":
+            assert "rror" not in await elsewhere.ask(command)
+            assert "rror" not in await sender.ask(command)
+        assert await sender.ask(publish("m-0")) == "ACK m-0"
+        assert await elsewhere.ask(publish("m-1")) == "ACK m-1"
+        for lines in sender, elsewhere:
+            assert (await lines.ask("fetch q")).startswith("Error: 'bob' may not consume")
+        alice = await client(servers, 1)
+        assert await alice.ask("consume q") == "Subscribed to queue"
+        assert [(await alice.hear()).split()[1] for _ in range(2)] == ["m-0", "m-1"]

@@ -3,188 +3,131 @@
 from __future__ import annotations
 
 import json
-import os
 import re
 import shlex
 import shutil
-import signal
 import sqlite3
-import subprocess
-import sys
+from collections.abc import Iterator
 from contextlib import ExitStack, closing
 from pathlib import Path
 
 import pytest
 
 from ciphermq._common.limits import V1_WINDOW
-from support.user.pages import ROOT, blocks, commands, section
-from support.user.terminals import Terminals
+from support.user.pages import blocks, commands, section
+from support.user.terminals import Terminal, Terminals
 
 pytestmark = pytest.mark.extended
 
 PAGE = "start/sender-and-receiver"
-CONFIGURATION = "Write the configuration"
-SECOND = "Add a second receiver"
-FILES = {
-    "config.toml": blocks(PAGE, "toml", CONFIGURATION)[0],
-    "receiver/config.json": blocks(PAGE, "json", CONFIGURATION)[0],
-    "sender/config.json": blocks(PAGE, "json", CONFIGURATION)[1],
-}
+INIT, SERVE, RECEIVE, SEND = commands(PAGE, "Send a line")
+SUBSCRIBED = "Subscribed to queue"
+NO_HTTP = {"CIPHERMQ_HTTP__ADDRESS": ""}
+TYPED = {"CIPHERMQ_PASSPHRASE": "what the reader types"}
 
 
-def test_the_guide_has_the_examples_files() -> None:
-    for name, text in FILES.items():
-        assert (ROOT / "examples/sender_receiver" / name).read_text() == text
+@pytest.fixture
+def terminals(tmp_path: Path, free_port: int) -> Iterator[Terminals]:
+    """An empty directory, after the guide's first command."""
+    with Terminals(tmp_path, NO_HTTP) as made:
+        printed = made.run(f"{INIT} --port {free_port}", **TYPED)
+        assert printed.split("\n  ")[-3:] == [SERVE, RECEIVE, f"{SEND}\n"]
+        yield made
 
 
-def set_up(terminals: Terminals, port: int) -> None:
-    for command in commands(PAGE, "Make certificates and keys"):
-        terminals.run(command)
-    for name, text in FILES.items():
-        terminals.save(name, text.replace("7672", str(port)))
+def received(directory: Path) -> list[str]:
+    path = directory / "data/received_messages.jsonl"
+    lines = path.read_text().split("\n")[:-1] if path.exists() else []
+    return [json.loads(line)["message"] for line in lines]
 
 
-def test_the_guide_delivers_three_messages(tmp_path: Path, free_port: int) -> None:
-    serve, receive, send, samples = commands(PAGE, "Send three messages")
+def assert_quiet(*programs: Terminal) -> None:
+    for each in programs:
+        assert not re.search("(?i)warning|error|refused", each.screen), each.screen
+
+
+def test_four_commands_deliver_a_line_without_a_warning(terminals: Terminals) -> None:
     cat, tail, messages, keys = commands(PAGE, "See what was stored")
-    with Terminals(tmp_path, {"CIPHERMQ_HTTP__ADDRESS": ""}) as terminals:
-        set_up(terminals, free_port)
-        server = terminals.start(serve).shows("ciphermq ready on")
-        receiver = terminals.start(receive).shows("Subscribed to queue")
-        terminals.run(send)
-        terminals.run(samples)
-        receiver.wait()
-        server.stop()
-        explained = re.findall(r"(?m)^\| `(.+?)` \|", section(PAGE, "Send three messages"))
-        warnings = [line for line in server.screen.splitlines() if " warning " in line]
-        for warning, words in zip(warnings, explained, strict=True):
-            assert re.search(".+".join(map(re.escape, words.split("…"))), warning)
-        received = [json.loads(line) for line in terminals.run(cat).splitlines()]
-        assert received[0]["message"] == "hello"
-        ids = {each["message_id"] for each in received}
-        assert '"INFO"' in terminals.run(tail)
+    server = terminals.start(SERVE).shows("ciphermq ready on")
+    receiver = terminals.start(RECEIVE).shows(SUBSCRIBED)
+    sender = terminals.start(SEND)
+    sender.wait()
+    receiver.shows("Received message").shows("Server confirmed ACK").stop()
+    server.stop()
+    assert_quiet(server, receiver, sender)
+    (line,) = map(json.loads, terminals.run(cat).splitlines())
+    assert line["message"] == "hello"
+    assert line["message_id"] in terminals.run(tail)
 
     def complete_rows(command: str) -> set[str]:
         _, file, query = shlex.split(command)
-        with closing(sqlite3.connect(tmp_path / file)) as db:
+        with closing(sqlite3.connect(terminals.directory / file)) as db:
             return {row[0] for row in db.execute(query) if all(row)}
 
-    assert len(ids) == 3
-    assert complete_rows(messages) == ids
-    assert complete_rows(keys) == {"receiver_1"}
+    assert complete_rows(messages) == {line["message_id"]}
+    assert "receiver_1" in complete_rows(keys)
 
 
-@pytest.mark.parametrize("pace", ["", '"sender": {"batch_delay_ms": 0},'])
-def test_two_receivers_get_every_line_with_or_without_the_section_sender(
-    tmp_path: Path, free_port: int, pace: str
-) -> None:
-    count = V1_WINDOW + 100
-    steps = [command.replace("20000", str(count)) for command in commands(PAGE, SECOND)]
-    *preparations, first, second, write, send = steps
-    (members,) = blocks(PAGE, "json", SECOND)
-    with Terminals(tmp_path, {"CIPHERMQ_HTTP__ADDRESS": ""}) as terminals:
-        set_up(terminals, free_port)
-        for command in (*preparations, write):
-            terminals.run(shlex.join(["sh", "-c", command]) if " > " in command else command)
-        file = tmp_path / "sender/config.json"
-        replaced = '"receiver_client_ids": ["receiver_1"],'
-        file.write_text(file.read_text().replace(replaced, members + pace))
-        terminals.start(commands(PAGE, "Send three messages")[0]).shows("ciphermq ready on")
-        receivers = [terminals.start(each).shows("Subscribed to queue") for each in (first, second)]
-        terminals.run(send)
-        for receiver in receivers:
-            receiver.wait()
-    for name in ("receiver", "receiver_2"):
-        lines = (tmp_path / name / "data/received_messages.jsonl").read_text().splitlines()
-        assert [int(json.loads(line)["message"]) for line in lines] == list(range(1, count + 1))
+def test_a_later_receiver_and_a_later_sender_take_part(terminals: Terminals) -> None:
+    heading, count = "Add a second receiver", V1_WINDOW + 100
+    home = terminals.directory / "ciphermq"
+    identities, config = home / "identities", home / "server/config.toml"
+    server = terminals.start(SERVE, CIPHERMQ_TLS__RELOAD_SECONDS="0.1").shows("ciphermq ready on")
+    add, *steps = commands(PAGE, heading)
+    for command in (add, *steps, add.replace("receiver_2", "sender_2")):
+        terminals.run(shlex.join(["sh", "-c", command]) if " > " in command else command, **TYPED)
+    (rule,) = blocks(PAGE, "toml", heading)
+    rules = config.read_text().replace('["sender_1"]', '["sender_1", "sender_2"]')
+    config.write_text(f"{rules}\n{rule}")
+    server.shows("the new access rules now apply")
+    shutil.copy(identities / "sender_1/config.json", identities / "sender_2")
+    for name, member, added in (
+        ("sender_2", "receiver_client_ids", "receiver_2"),
+        ("receiver_1", "senders", "sender_2"),
+        ("receiver_2", "senders", "sender_2"),
+    ):
+        values = json.loads((file := identities / name / "config.json").read_text())
+        values[member].append(added)
+        file.write_text(json.dumps(values))
+    names = ("receiver_1", "receiver_2")
+    receivers = [
+        terminals.start(f"{RECEIVE.replace('receiver_1', name)} --count {count}").shows(SUBSCRIBED)
+        for name in names
+    ]
+    lines = [str(number) for number in range(count)]
+    terminals.save("lines.txt", "\n".join([*lines, ""]))
+    terminals.run("ciphermq sender --config ciphermq/identities/sender_2/config.json lines.txt")
+    for name, receiver in zip(names, receivers, strict=True):
+        receiver.wait()
+        assert received(identities / name) == lines
 
 
-def test_a_followed_file_arrives_once_after_several_stops(tmp_path: Path, free_port: int) -> None:
-    heading = "Follow a growing file"
-    command, continued = commands(PAGE, heading)
-    (report,) = blocks(PAGE, "text", heading)
-    serve, receive, *_ = commands(PAGE, "Send three messages")
-    path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
-    received, written = tmp_path / "receiver/data/received_messages.jsonl", []
-
-    def append_orders() -> None:
-        """Append more lines than `tail` shows by default."""
-        orders = [f"order {len(written) + number}" for number in range(1, 26)]
-        written.extend(orders)
-        with (tmp_path / "orders").open("a") as file:
-            file.writelines(f"{order}\n" for order in orders)
-
-    def has_arrived() -> bool:
-        return received.exists() and received.read_text().count("\n") >= len(written)
-
-    with Terminals(tmp_path, {"CIPHERMQ_HTTP__ADDRESS": ""}) as terminals:
-        set_up(terminals, free_port)
-        terminals.start(serve).shows("ciphermq ready on")
-        receiver = terminals.start(receive.removesuffix(" --count 3")).shows("Subscribed to queue")
-        for _ in range(3):
-            append_orders()
-            with subprocess.Popen(
-                ["sh", "-c", command],
-                cwd=tmp_path,
-                env=os.environ | {"PATH": path},
-                stdout=subprocess.DEVNULL,
-                stderr=subprocess.PIPE,
-                text=True,
-                start_new_session=True,
-            ) as pipeline:
-                try:
-                    receiver.until(has_arrived)
-                    append_orders()
-                    receiver.until(has_arrived)
-                finally:
-                    os.killpg(pipeline.pid, signal.SIGINT)  # as Ctrl-C does
-                errors = pipeline.stderr.read()
-            next_line = str(len(written) + 1)
-            assert report.replace("901", next_line) in errors
-            command = continued.replace("901", next_line)
-    assert [json.loads(line)["message"] for line in received.read_text().splitlines()] == written
-
-
-def test_each_of_three_machines_needs_only_its_files(tmp_path: Path, free_port: int) -> None:
-    """The server's certificate names only the address by which the clients reach it.
-
-    The copied public key keeps the sender from encrypting for a key that the server has swapped.
-    """
-    host, heading = "127.0.0.1", "Use three machines"
-    certify, *copy_key = commands(PAGE, heading)
-    directories, _, make_key, *aes_key = commands(PAGE, "Make certificates and keys")
-    serve, receive, send, samples = commands(PAGE, "Send three messages")
-    rows = re.findall(r"^\| (\w+) \| (`.+) \|$", section(PAGE, heading), re.MULTILINE)
+def test_each_of_three_machines_needs_only_its_directory(tmp_path: Path, free_port: int) -> None:
+    """The server's certificate names only the address by which the clients reach the server."""
+    heading = "Use three machines"
+    *set_up, init, timer = commands(PAGE, heading)
+    rows = re.findall(r"^\| (\w+) \| `(.+)` \| `(.+)` \|$", section(PAGE, heading), re.MULTILINE)
     with ExitStack() as stack:
 
         def machine(name: str) -> Terminals:
             (tmp_path / name).mkdir()
-            return stack.enter_context(Terminals(tmp_path / name, {"CIPHERMQ_HTTP__ADDRESS": ""}))
+            return stack.enter_context(Terminals(tmp_path / name, NO_HTTP))
 
         desk = machine("desk")
-        for command in (directories, certify.replace("mq.example.com", host), *aes_key):
+        for command in set_up:
             desk.run(command)
-        for name, text in FILES.items():
-            desk.save(name, text.replace("7672", str(free_port)).replace("localhost", host))
-        machines = {name: machine(name) for name, _ in rows}
-        for name, files in rows:
-            for file in ("certs/ca.crt", *re.findall("`(.+?)`", files)):
-                source, target = tmp_path / "desk" / file, tmp_path / name / file
-                target.parent.mkdir(parents=True, exist_ok=True)
-                (shutil.copytree if source.is_dir() else shutil.copy)(source, target)
-        machines["receiver"].run(make_key)
-        shutil.copy(tmp_path / "receiver/receiver/keys/receiver_public.key", tmp_path / "sender")
-        for command in copy_key:
-            machines["sender"].run(command)
-        machines["server"].start(serve).shows("ciphermq ready on")
-        # The server has a false key at first. A message for that key would stay in the queue.
-        machines["receiver"].run(make_key.replace("receiver/keys", "false"))
-        impostor = machines["receiver"].start(f"{receive} --key false/receiver_private.key")
-        impostor.shows("Subscribed to queue").stop()
-        machines["sender"].start(send).wait(status=5)
-        receiver = machines["receiver"].start(receive).shows("Subscribed to queue")
-        assert "Trusting the server's key" not in machines["sender"].run(send)
-        machines["sender"].run(samples)
-        assert receiver.wait().count("Received message") == 3
-    received = tmp_path / "receiver/receiver/data/received_messages.jsonl"
-    assert len(received.read_text().splitlines()) == 3
+        desk.run(f"{init.replace('mq.example.com', '127.0.0.1')} --port {free_port}")
+        running = {}
+        for name, directory, command in rows:
+            there = machine(name)
+            shutil.move(desk.directory / directory, there.directory)
+            there.save("orders", "tea\ncake\n")
+            running[name] = there.start(command)
+            if name != "sender":
+                running[name].shows("ciphermq ready on" if name == "server" else SUBSCRIBED)
+        running["sender"].wait()
+        receiver = tmp_path / "receiver/receiver_1"
+        running["receiver"].until(lambda: received(receiver) == ["tea", "cake"])
+        assert_quiet(*running.values())
+        # A test can't install a unit, so it runs the timer's command itself.
+        desk.run(timer.replace("service install renewal", "ca renew").removesuffix(" --now"))

@@ -21,7 +21,8 @@ pytestmark = pytest.mark.extended
 @pytest.fixture
 def deployment(tmp_path: Path) -> Iterator[ClassicDeployment]:
     made = ClassicDeployment(tmp_path)
-    with threaded_server(write_config(made.directory, made.port)):
+    # As a server of 1.x does, this one stores a message in the queue of another receiver.
+    with threaded_server(write_config(made.directory, made.port, "[access]\nallow_all = true")):
         yield made
         made.close()
 

@@ -29,10 +29,10 @@ def deployment(tmp_path: Path) -> Iterator[ClassicDeployment]:
         yield made
 
 
-def talk(deployment: ClassicDeployment, lines: list[str]) -> list[str]:
-    """Send commands as the sender, each until the server takes it, and return the replies."""
+def talk(deployment: ClassicDeployment, lines: list[str], name: str = "sender_1") -> list[str]:
+    """Send commands as a client, each until the server takes it, and return the replies."""
     certs = deployment.certificates
-    client = certs / "clients" / "sender_1"
+    client = certs / "clients" / name
     place = Place(deployment.port, certs / "ca.crt", client / "client.crt", client / "client.key")
 
     async def ask_all() -> list[str]:
@@ -74,7 +74,7 @@ def test_each_text_with_one_id_is_written_once(
     for count in counts:
         texts = receive(deployment, count)
     assert texts == list("abcd")
-    assert talk(deployment, [f"fetch {QUEUE}"]) == ["No messages"]
+    assert talk(deployment, [f"fetch {QUEUE}"], "receiver_1") == ["No messages"]
 
 
 @pytest.mark.extended
@@ -83,7 +83,7 @@ def test_more_reused_ids_than_the_window_holds_all_arrive(deployment: ClassicDep
     messages = [(f"m-{number}", f"{turn} {number}", "1.4") for turn in "ab" for number in ids]
     publish(deployment, *messages)
     assert receive(deployment, len(messages)) == [text for _, text, _ in messages]
-    assert talk(deployment, [f"fetch {QUEUE}"]) == ["No messages"]
+    assert talk(deployment, [f"fetch {QUEUE}"], "receiver_1") == ["No messages"]
 
 
 @pytest.mark.extended

@@ -46,7 +46,8 @@ def test_a_1x_configuration_passes_the_check(
     assert run(["config", "check", "--config", str(one_x), "--json"]) == 0
     found = json.loads(capsys.readouterr().out)
     protections = found.pop("protections")
-    assert not any(protections[name] for name in ("access_rules", "revocation", "signed_only"))
+    assert protections["access_rules"]
+    assert not any(protections[name] for name in ("revocation", "signed_only"))
     assert found == {
         "good": True,
         "config": str(one_x),
@@ -76,6 +77,39 @@ def test_an_invalid_value_is_named(
     assert "hunter2" not in found
 
 
+@pytest.mark.parametrize(
+    ("address", "environment", "is_good"),
+    [
+        ("localhost:5672", {}, True),
+        ("[::1]:5672", {}, True),
+        ("0.0.0.0:5672", {}, False),
+        ("[::]:5672", {}, False),
+        ("127.example.com:5672", {}, False),
+        ("127.0.0.1:5672", {"SERVER__ADDRESS": "0.0.0.0:5672"}, False),
+        ("127.0.0.1:5672", {"SERVER__ZMQ_ADDRESS": "0.0.0.0:5673"}, False),
+        ("127.0.0.1:5672", {"TLS__ALLOW_AUTHORITY_KEY": "false"}, False),
+        ("0.0.0.0:5672", {"TLS__ALLOW_AUTHORITY_KEY": "true"}, True),
+    ],
+)
+def test_a_server_on_the_network_refuses_the_key_of_the_ca(
+    one_x: Path,
+    address: str,
+    environment: dict[str, str],
+    is_good: bool,
+    capsys: pytest.CaptureFixture[str],
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """``config check`` loads the certificates as the server does, but listens nowhere."""
+    one_x.write_text(one_x.read_text().replace("127.0.0.1:5672", address))
+    for name, value in environment.items():
+        monkeypatch.setenv(f"CIPHERMQ_{name}", value)
+    check = ["config", "check", "--config", str(one_x)]
+    assert (run(check) == 0) == is_good
+    assert is_good or "ca.key" in capsys.readouterr().err
+    (one_x.parent / "certs/ca.key").unlink()
+    assert run(check) == 0
+
+
 def test_effective_values_are_shown_without_secrets(
     one_x: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -87,7 +121,7 @@ def test_effective_values_are_shown_without_secrets(
     assert found["tls"]["cert_path"] == str(one_x.parent / "certs" / "server.crt")
     assert found["tls"]["crl_path"] == ""
     assert found["one_x"] == {"enabled": True, "tls_1_2": True}
-    assert found["access"]["allow_all"] is True
+    assert found["access"]["allow_all"] is False
     assert found["database"]["host"] == "db.example"
     assert found["limits"]["max_publish_window"] == 64
     assert run(["config", "show", "--config", str(one_x), "--json"]) == 0

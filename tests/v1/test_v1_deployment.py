@@ -101,8 +101,7 @@ def test_a_1x_deployment_starts_and_restarts(deployment: Path, start: Start) -> 
         assert server.stop() == 0
     logged = [line["message"] for line in lines(deployment / "logs" / "server_info.log")]
     assert logged.count("ready") == logged.count("stopped") == 2
-    for warning in ("allow_all", "ca.key"):
-        assert sum(warning in line for line in logged) == 2  # once for each start
+    assert sum("ca.key" in line for line in logged) == 2  # once for each start
     assert lines(deployment / "logs" / "server_debug.log")
     assert (deployment / "logs" / "server_error.log").exists()
     for path in (deployment / "logs").iterdir():

@@ -10,6 +10,7 @@ import pytest
 from ciphermq.errors import ConfigError
 from ciphermq.server.settings import Address, ServerSettings, load_server_settings
 from ciphermq.server.settings.loader import check_files
+from ciphermq.v1.settings import SHARED_EXCHANGES
 from support.user.config_errors import assert_names
 
 KEY = bytes(range(32))
@@ -120,11 +121,28 @@ def test_a_1x_file_implies_the_behaviour_of_1x(config: Path) -> None:
     settings = loaded(config, ONE_X)
     assert settings.one_x.enabled
     assert settings.one_x.tls_1_2
-    assert settings.access.allow_all
+    assert not settings.access.allow_all
+    assert settings.access.rules == (SHARED_EXCHANGES,)
     assert settings.tls.crl_path is None
     assert settings.logging.directory is None
     assert settings.storage.at_rest_key_path is None
     assert settings.storage.directory == config.parent / "data"
+
+
+def test_the_rules_of_a_1x_file_add_to_the_implied_rule(config: Path) -> None:
+    rule = '[[access.rules]]\nclients = ["a"]\nactions = ["peek"]\nobjects = ["queue:q"]\n'
+    own, implied = loaded(config, ONE_X + rule).access.rules
+    assert (own.clients, implied) == (("a",), SHARED_EXCHANGES)
+
+
+@pytest.mark.parametrize("value", ["true", "false"])
+def test_allow_all_replaces_the_implied_rule(
+    config: Path, value: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    in_file = loaded(config, f"{ONE_X}[access]\nallow_all = {value}\n").access
+    monkeypatch.setenv("CIPHERMQ_ACCESS__ALLOW_ALL", value)
+    for access in (in_file, loaded(config, ONE_X).access):
+        assert (access.allow_all, access.rules) == (value == "true", ())
 
 
 def test_a_new_file_implies_no_behaviour_of_1x(config: Path) -> None:

@@ -17,7 +17,7 @@ from ciphermq.protocol.cmq2.frames import Sealed
 from ciphermq.protocol.envelope import Header
 from ciphermq.protocol.ids import DEAD_PREFIX, topic_subscriber
 from ciphermq.protocol.payload import parse_queue
-from ciphermq.protocol.topology import ExchangeSpec, QueueSpec
+from ciphermq.protocol.topology import Binding, ExchangeSpec, QueueSpec
 from ciphermq.server.access.dead_letters import DeadLetterPolicy
 from ciphermq.server.access.policy import (
     DEFAULT_EXCHANGE,
@@ -57,8 +57,11 @@ class ProtocolExtension(Protocol):
     def header(self, context: ServerContext, client: str, message: Sealed) -> Header:
         """Build a batch header for this protocol's message, which a ``cmq/2`` client has sent.
 
-        Raises `BadRequest` if the message is malformed.
+        Raises `Refused` if the message is malformed, or would not reach its receiver.
         """
+
+    async def check_binding(self, context: ServerContext, client: str, binding: Binding) -> None:
+        """Raise `AccessRefused` if the binding could harm one of this protocol's receivers."""
 
     def note_stored(
         self,
@@ -103,6 +106,8 @@ class ServerContext:
     """The largest payload that clients may send in chunks, in bytes."""
     v1: ProtocolExtension | None = None
     """The extension that serves CipherMQ 1.x, or None unless the settings enable it."""
+    has_v1_file: bool = False
+    """Whether the configuration is a file of CipherMQ 1.x."""
     counters: Counters = field(
         default_factory=lambda: Counters(
             "publishes", "publishes_confirmed", "publishes_returned", "deliveries", "acks", "nacks"

@@ -172,6 +172,7 @@ class Server:
             max_publish_window=settings.limits.max_publish_window,
             max_payload=int(settings.limits.max_payload_mb * limits.MIB),
             v1=v1,
+            has_v1_file=settings.server.connection_type is not None,
             message_log=message_log or MessageLog(),
             refusals=refusals,
             audit=self.audit,

@@ -3,20 +3,22 @@
 Such a file is identified by ``server.connection_type``: 1.x requires it, and no other file contains
 it. Up to version 1.2, the file had no sections. In version 1.3, ``[database]`` named an SQLite file
 with the clients' keys. All settings keep their meaning. Settings that 1.x lacks get the value that
-matches its behaviour, unless the file sets them.
+matches its behaviour, unless the file sets them. There are two exceptions: clients are not
+administrators, and a server on the network doesn't start beside the CA's key.
 """
 
 from __future__ import annotations
 
 from typing import Any, Final
 
+from ciphermq._common.http.origin import is_loopback
+from ciphermq.server.settings import AccessRule, ServerSettings
 from ciphermq.server.settings.loader import V1_MARK, SettingsConverter
 
 _IMPLIED: Final[dict[str, dict[str, Any]]] = {
     "one_x": {"enabled": True, "tls_1_2": True},
-    # 1.x has no revocation and no permissions, and keeps the CA's key beside the server's.
-    "tls": {"crl_path": "", "allow_authority_key": True},
-    "access": {"allow_all": True},
+    # 1.x has no revocation.
+    "tls": {"crl_path": ""},
     # A 1.x configuration gives each log file its own path.
     "logging": {"directory": ""},
 }
@@ -24,13 +26,18 @@ _IMPLIED_BY_KEY: Final = {"storage": {"at_rest_key_path": ""}}
 """A further default for a 1.x file that has an ``aes_key``. The broker then needs no file for its
 at-rest key, because it derives that key from the ``aes_key``.
 """
-
+SHARED_EXCHANGES: Final = AccessRule(
+    clients=("*",), actions=("publish", "consume"), objects=("exchange:*",), keep_ownership=True
+)
+"""Lets every client publish to each exchange, and bind its own queues to it. All clients of 1.x
+declare the same exchange, so only the first would otherwise have these rights.
+"""
 
 _UNSUPPORTED: Final = {
     "performance": "[limits] and [server] have the limits of queues and connections",
     "admin": "`ciphermq` administers the broker, with an identity of [access] administrators",
     "rate_limit": "rates are not limited; connections are, in [server]",
-    "acl": "permissions are in [access]; without that every client may do everything",
+    "acl": "permissions are in [access]; without that each receiver reads only its own queues",
 }
 """Optional sections of later 1.x servers, and what replaces them."""
 
@@ -55,17 +62,33 @@ _SQLITE_OF_1_3: Final = (
 )
 
 
-def _convert(values: dict[str, Any]) -> tuple[str, ...]:
-    _move_into_sections(values)
-    server = values.get("server")
-    if not (isinstance(server, dict) and server.get(V1_MARK)):
-        return ()
-    ignored = _remove_unsupported(values)
-    _add_implied(values)
-    return ignored
+class V1Converter:
+    """Implements `SettingsConverter`."""
+
+    def convert(self, values: dict[str, Any]) -> tuple[str, ...]:
+        _move_into_sections(values)
+        server = values.get("server")
+        if not (isinstance(server, dict) and server.get(V1_MARK)):
+            return ()
+        ignored = _remove_unsupported(values)
+        _add_implied(values)
+        return ignored
+
+    def complete(self, settings: ServerSettings) -> ServerSettings:
+        access, tls, server = settings.access, settings.tls, settings.server
+        # An operator who has set `allow_all` has chosen the rights, so we add none.
+        if "allow_all" not in access.model_fields_set:
+            access = access.model_copy(update={"rules": (*access.rules, SHARED_EXCHANGES)})
+        # 1.x keeps the CA's key beside the server's. If only this machine can connect, the
+        # clients' keys are here too, so moving the CA's key would gain nothing.
+        listeners = filter(None, (server.address, server.zmq_address))
+        is_local = all(is_loopback(each.host) for each in listeners)
+        if is_local and "allow_authority_key" not in tls.model_fields_set:
+            tls = tls.model_copy(update={"allow_authority_key": True})
+        return settings.model_copy(update={"access": access, "tls": tls})
 
 
-convert: Final[SettingsConverter] = _convert
+CONVERTER: Final[SettingsConverter] = V1Converter()
 
 
 def _move_into_sections(values: dict[str, Any]) -> None:

@@ -48,6 +48,7 @@ EXPECTED = {
     (Action.BIND, ResourceKind.INBOX): "oa",
     (Action.BIND, ResourceKind.GROUP): "oa",
     (Action.BIND, ResourceKind.EXCHANGE): "oa",
+    (Action.SHARE_ROUTE, ResourceKind.EXCHANGE): "a",
     (Action.PURGE, ResourceKind.QUEUE): "oa",
     (Action.PURGE, ResourceKind.INBOX): "oa",
     (Action.PURGE, ResourceKind.GROUP): "oa",

@@ -68,7 +68,8 @@ class ClusterBroker(Broker):
             user=node.user,
             password=node.password,
         )
-        self.catalog = PostgresCatalog(DatabaseSection.model_validate(database), key)
+        section = DatabaseSection.model_validate(database)
+        self.catalog = PostgresCatalog(section, key, aes_key=bytes(32))
         self.engine = RabbitEngine(options, PostgresTopology(self.catalog.pool), limits=bounds)
 
     def stored(self) -> bytes:

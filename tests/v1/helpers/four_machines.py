@@ -31,11 +31,10 @@ from support.waiting import until
 
 UNSUPPORTED: Final = 77
 PAGE: Final = "start/sender-and-receiver"
-SECOND: Final = "Add a second receiver"
-RECEIVERS: Final = {"receiver_1": "receiver", "receiver_2": "receiver_2"}
+RECEIVERS: Final = {name: f"ciphermq/identities/{name}" for name in ("receiver_1", "receiver_2")}
 """Each receiver's directory in the guide."""
 CLIENTS: Final = ("sender", *RECEIVERS)
-SEND: Final = "exec ciphermq sender --config sender/config.json --json"
+SEND: Final = "exec ciphermq sender --config ciphermq/identities/sender_1/config.json --json"
 _START_TIMEOUT: Final = 120.0
 
 
@@ -142,9 +141,10 @@ class Site:
 
     def _follow_the_guide(self) -> None:
         address = self.network.places["server"].address
-        for command in commands(PAGE, "Make certificates and keys"):
-            _run(f"{command} --host {address}" if " ca make " in command else command)
-        (server,) = blocks(PAGE, "toml", "Write the configuration")
+        init = commands(PAGE, "Send a line")[0]
+        _run(f"{init} --receiver receiver_2 --host {address} --no-passphrase")
+        for command in commands(PAGE, "Use PostgreSQL"):
+            _run(command)
         (database,) = blocks(PAGE, "toml", "Use PostgreSQL")
         for example, ours in (
             ("5432", str(self._database.port)),
@@ -153,17 +153,11 @@ class Site:
             ("change-me", PASSWORD),
         ):
             database = database.replace(example, ours)
-        Path("config.toml").write_text(f"{server.replace('127.0.0.1', '0.0.0.0')}\n{database}")
-        receiver, sender = blocks(PAGE, "json", "Write the configuration")
-        (both,) = blocks(PAGE, "json", SECOND)
-        sender = sender.replace('"receiver_client_ids": ["receiver_1"],', both)
-        Path("receiver/config.json").write_text(receiver.replace("localhost", address))
-        Path("sender/config.json").write_text(sender.replace("localhost", address))
-        for command in commands(PAGE, SECOND)[:3]:
-            _run(command)
+        with Path("ciphermq/server/config.toml").open("a") as config:
+            config.write(f"\n{database}")
 
     def _start_server(self) -> CommandProcess:
-        server = self._start("server", "server", "--config", "config.toml")
+        server = self._start("server", "server")
         server.wait_for("ciphermq ready on", _START_TIMEOUT)
         return server
 

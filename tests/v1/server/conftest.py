@@ -8,10 +8,31 @@ from typing import Any
 import pytest
 
 from ciphermq.transport.options import LinkOptions
+from support.queues.engines import (
+    blue,
+    cluster_cleanup,
+    cluster_database,
+    engine,
+    pytest_generate_tests,
+    rabbitmq,
+    rabbitmq_shared,
+)
 from support.queues.server_rig import deployment, pytest_asyncio_loop_factories, rig, start
 from v1.helpers.v1_rig import V1Rig
 
-__all__ = ["deployment", "pytest_asyncio_loop_factories", "rig", "start"]
+__all__ = [
+    "blue",
+    "cluster_cleanup",
+    "cluster_database",
+    "deployment",
+    "engine",
+    "pytest_asyncio_loop_factories",
+    "pytest_generate_tests",
+    "rabbitmq",
+    "rabbitmq_shared",
+    "rig",
+    "start",
+]
 
 ONE_X: dict[str, Any] = {
     "one_x": {"enabled": True, "tls_1_2": True},

@@ -20,7 +20,7 @@ from v1.helpers.v1_rig import V1Rig
 LINES: dict[type, str] = {
     messages.V1DeclareQueue: "declare_queue new",
     messages.V1DeclareExchange: "declare_exchange new",
-    messages.V1Bind: "bind jobs news k",
+    messages.V1Bind: "bind jobs news another",
     messages.V1Publish: 'publish news k {"message_id": "m", "receiver_client_id": "alice", '
     '"enc_session_key": "AAAA", "nonce": "BBBB", "ciphertext": "CCCC"}',
     messages.V1PublishBatch: 'publish_batch news k [{"message_id": "n", '

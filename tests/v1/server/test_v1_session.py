@@ -296,7 +296,8 @@ async def test_access_rules_hold_for_1x_too(begin: Callable[..., Any]) -> None:
     assert (await bob.ask("fetch q")).startswith("Error: 'bob' may not consume queue 'q'")
     assert (await bob.publish("m")).startswith("Error: 'bob' may not publish to exchange 'x'")
     assert (await bob.ask("consume alice")).startswith("Subscribed")  # a queue like any other
-    assert await alice.publish("m") == "ACK m"
+    assert (await alice.publish("m")).startswith("Error: the routing key 'k' leads to no queue")
+    assert await alice.publish("m", receiver_client_id="alice") == "ACK m"
 
 
 async def test_what_was_fetched_returns_when_the_rules_change(v1_rig: V1Rig) -> None:

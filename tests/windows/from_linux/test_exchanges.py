@@ -153,28 +153,23 @@ def test_a_service_on_windows_answers_one_on_linux_after_a_kill_of_the_broker(
 
 @pytest.mark.parametrize("on_windows", ["sender", "receiver"])
 def test_the_ready_made_programs_use_a_server_on_linux(tmp_path: Path, on_windows: str) -> None:
-    page = "start/sender-and-receiver"
-    port = free_port()
-    serve, receive, *_ = commands(page, "Send three messages")
+    init, serve, receive, send = commands("start/sender-and-receiver", "Send a line")
     (tmp_path / "windows").mkdir()
     with (
         Terminals(tmp_path, {"CIPHERMQ_HTTP__ADDRESS": ""}) as linux,
         WineTerminals(tmp_path / "windows", {}) as windows,
     ):
-        for command in commands(page, "Make certificates and keys"):
-            linux.run(command)
-        for name in ("config.toml", "sender/config.json", "receiver/config.json"):
-            text = (ROOT / "examples/sender_receiver" / name).read_text()
-            linux.save(name, text.replace("7672", str(port)))
-        for folder in ("certs", on_windows):
-            shutil.copytree(tmp_path / folder, windows.directory / folder)
+        linux.run(f"{init} --port {free_port()} --no-passphrase")
+        folder = f"ciphermq/identities/{on_windows}_1"
+        shutil.copytree(tmp_path / folder, windows.directory / folder)
         sender, receiver = (windows, linux) if on_windows == "sender" else (linux, windows)
 
         linux.start(serve).shows(BROKER_READY)
-        receiving = receiver.start(receive).shows("Subscribed to queue")
+        receiving = receiver.start(f"{receive} --count 3").shows("Subscribed to queue")
         (sender.directory / "lines.txt").write_bytes(LINES)
-        sender.run("ciphermq sender --config sender/config.json lines.txt")
+        sender.run(send.removeprefix("echo hello | ").removesuffix("-") + "lines.txt")
         receiving.wait()
-    received = (receiver.directory / "receiver/data/received_messages.jsonl").read_bytes()
+    data = receiver.directory / "ciphermq/identities/receiver_1/data"
+    received = (data / "received_messages.jsonl").read_bytes()
     messages = [json.loads(line)["message"] for line in received.splitlines()]
     assert messages == ["tea", "café ☕", "before \x1a after"]

@@ -94,8 +94,7 @@ def check(
     if settings.server.connection_type is not None:
         typer.echo(
             "It is a configuration of CipherMQ 1.x, so 1.x clients can connect, also with TLS "
-            "1.2. Every client may do everything, and no certificate is revoked. `ciphermq config "
-            "show` shows all of it."
+            "1.2. `ciphermq config show` shows the settings that it implies."
         )
     for sentence in settings.left_out:
         typer.echo(sentence)

@@ -382,6 +382,7 @@ class RabbitEngine:
             self.clock,
             self._on_published,
         )
+        self.targets = self._broker.topology.targets
         access = EngineAccess(
             broker=self._broker,
             shared=self._shared,
@@ -530,6 +531,10 @@ class RabbitEngine:
         await self._topology.find(name)
         self.arrivals.require(name)
         await self._topology.update_queue(name, changes)
+
+    async def transfer_queue(self, name: str, *, former: str, owner: str) -> None:
+        self.arrivals.require(name)
+        await self._request(self._topology.transfer_queue(name, former=former, owner=owner))
 
     def _on_queue_lost(self, name: str) -> None:
         self.backlog.emptied(name)

@@ -55,6 +55,7 @@ class Action(Enum):
     DECLARE = "declare"
     DELETE = "delete"
     BIND = "bind"
+    SHARE_ROUTE = "bind another client's route of"
     PURGE = "purge"
     PEEK = "look into"
     REDRIVE = "redrive"
@@ -155,6 +156,7 @@ RIGHTS: Final[Mapping[tuple[Action, ResourceKind], Right]] = {
     # Binding a queue changes the queue and gives it the exchange's messages, so the client needs a
     # right to both the queue and the exchange.
     (Action.BIND, ResourceKind.EXCHANGE): Right(_MANAGER, ("consume", "configure")),
+    (Action.SHARE_ROUTE, ResourceKind.EXCHANGE): Right(_ADMINISTRATOR, ()),
     (Action.BIND, ResourceKind.QUEUE): Right(_MANAGER, ("configure",)),
     (Action.BIND, ResourceKind.INBOX): Right(_MANAGER, ()),
     (Action.BIND, ResourceKind.GROUP): Right(_MANAGER, ()),

@@ -13,6 +13,7 @@ from typing import Final, Protocol
 import msgspec
 
 from ciphermq._common.extensions import Seam
+from ciphermq.protocol.envelope import Buffer
 from ciphermq.server.broker.queues import FOREIGN_VERSION, VERSION_SHIFT, StoredBatch
 
 _KEY: Final = f"uuid{FOREIGN_VERSION}"
@@ -53,6 +54,8 @@ class MessageKind(msgspec.Struct, frozen=True, kw_only=True):
     disk sync with the next record.
     """
     new_index: Callable[[], MessageIndex]
+    receiver_of: Callable[[Buffer], str]
+    """Returns the receiver that a stored message names, or an empty text if it is damaged."""
 
 
 MESSAGE_KINDS: Final = Seam[MessageKind]("message_kinds")

@@ -130,6 +130,14 @@ class Topology:
             self.change_queue(queue, spec)
         return queue
 
+    def transfer_queue(self, name: str, *, former: str, owner: str) -> None:
+        """Give a queue to `owner`, if it still belongs to `former`."""
+        queue = self._state.queue(name)
+        spec = transferred_spec(queue.spec, former=former, owner=owner)
+        if spec != queue.spec:
+            self._state.append(RecordKind.UPDATE_QUEUE, UpdateRecord(queue.id, spec))
+            self.change_queue(queue, spec)
+
     def change_queue(
         self, queue: Queue, spec: QueueSpec, entries: Collection[QueueEntry] | None = None
     ) -> None:
@@ -145,7 +153,7 @@ class Topology:
             entries = queue.entries()
         former_expiries = {entry.expires_ms for entry in entries} - {0}
         queue.spec = spec
-        if spec.owner != before.owner:  # only in a repaired journal
+        if spec.owner != before.owner:
             state.index.queue_owners.remove((before.owner, spec.name))
             state.index.queue_owners.add((spec.owner, spec.name))
         if before.paused and not spec.paused:
@@ -329,6 +337,10 @@ class Topology:
         exchanges = state.exchanges.values() if exchange is None else [state.exchange(exchange)]
         return [binding for each in exchanges for binding in each.bindings]
 
+    def targets(self, exchange: str, routing_key: str) -> list[QueueSpec]:
+        """Return the queues on a route. Raises `NotFound` if there is no such exchange."""
+        return [queue.spec for queue in self._state.route(exchange, routing_key)]
+
     def snapshot(self) -> tuple[int, bytes]:
         """Return the kind and body of the record with which a new journal segment begins."""
         state = self._state
@@ -370,6 +382,14 @@ def updated_spec(spec: QueueSpec, changes: Mapping[str, Any]) -> QueueSpec:
     if not _differences(spec, changed):
         return changed
     return msgspec.structs.replace(changed, declared=as_declared(spec))
+
+
+def transferred_spec(spec: QueueSpec, *, former: str, owner: str) -> QueueSpec:
+    """Return a queue's settings with `owner`, or unchanged if its owner is not `former`."""
+    if spec.owner != former:
+        return spec
+    declared = spec.declared and msgspec.structs.replace(spec.declared, owner=owner)
+    return msgspec.structs.replace(spec, owner=owner, declared=declared)
 
 
 def as_declared(spec: QueueSpec) -> QueueSpec:

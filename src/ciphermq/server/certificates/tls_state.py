@@ -290,9 +290,9 @@ def _look_for_ca_key(files: TlsSection) -> str | None:
             continue
         danger = (
             f"the CA's private key {found} is in the server's own directory: move the "
-            "CA's directory to another machine, or at least elsewhere"
+            "key or the CA's directory to another machine, or at least elsewhere"
         )
         if not files.allow_authority_key:
-            raise ConfigError(danger)
+            raise ConfigError(f"{danger}. To accept the risk, set tls.allow_authority_key = true")
         return danger
     return None

@@ -117,6 +117,10 @@ class Peeked(msgspec.Struct, frozen=True):
     """The batch's position in the queue, which doesn't change when other batches leave. It is 0 if
     the engine has no positions.
     """
+    foreign_receiver: str = ""
+    """The receiver that a message of an extension's kind names. Empty for a sealed batch, and if
+    the message could not be read.
+    """
 
 
 class ConsumerState(msgspec.Struct, frozen=True):
@@ -224,6 +228,12 @@ class Engine(Protocol):
         `PreconditionFailed` for a change that the engine can't make.
         """
 
+    async def transfer_queue(self, name: str, *, former: str, owner: str) -> None:
+        """Give a queue to `owner`, durably, if it still belongs to `former`.
+
+        The queue's messages and bindings stay. Its consumers may be ended.
+        """
+
     async def set_paused(self, name: str, *, paused: bool) -> None:
         """Stop or resume a queue's deliveries, durably. Publishes, acks and expiry go on.
 
@@ -274,6 +284,12 @@ class Engine(Protocol):
     def exchanges(self) -> list[ExchangeSpec]: ...
     def bindings(self, exchange: str | None = None) -> list[Binding]:
         """Return all bindings, or those of one exchange, which must exist."""
+
+    def targets(self, exchange: str, routing_key: str) -> list[QueueSpec]:
+        """Return the queues that this server knows on a route.
+
+        Raises `NotFound` if it knows no such exchange.
+        """
 
     @property
     def index(self) -> NameIndex:

@@ -152,6 +152,7 @@ def peeked(entry: QueueEntry, sealed: Sealed | None, pos: int = 0) -> Peeked:
         dead=entry.dead,
         due_ms=entry.due_ms,
         pos=pos,
+        foreign_receiver=foreign_kind().receiver_of(sealed) if batch.foreign and sealed else "",
     )
 
 

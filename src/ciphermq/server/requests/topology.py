@@ -232,7 +232,10 @@ async def bind(context: ServerContext, client: str, frame: Bind) -> None:
     # queue, and shows the queue's owner what goes through the exchange.
     context.access.require(client, Action.BIND, context.exchange(frame.exchange))
     context.access.require(client, Action.BIND, context.queue(frame.queue))
-    await context.engine.bind(Binding(frame.exchange, frame.queue, frame.routing_key))
+    binding = Binding(frame.exchange, frame.queue, frame.routing_key)
+    if context.v1 is not None:
+        await context.v1.check_binding(context, client, binding)
+    await context.engine.bind(binding)
 
 
 async def unbind(context: ServerContext, client: str, frame: Unbind) -> None:

@@ -44,10 +44,15 @@ _HEAD: Final = """\
 """
 
 
-def render_config(*, address: str = "127.0.0.1:7443") -> str:
-    """Return a complete, commented configuration that listens on `address`."""
+def render_config(
+    *, address: str = "127.0.0.1:7443", settings: Mapping[tuple[str, str], object] | None = None
+) -> str:
+    """Return a complete, commented configuration that listens on `address`.
+
+    `settings` has further values, by section and key.
+    """
     lines = [_HEAD]
-    chosen = {("server", "address"): address, **_STRICT}
+    chosen = {("server", "address"): address, **_STRICT, **(settings or {})}
     for name, section in sections().items():
         absent = name in optional_sections()
         lines.append(f"#[{name}]" if absent else f"[{name}]")

@@ -7,12 +7,14 @@ from typing import Any, Final
 from ciphermq.errors import BadRequest, BatchError
 from ciphermq.protocol.cmq2.frames import Sealed
 from ciphermq.protocol.envelope import Header
+from ciphermq.protocol.topology import Binding
 from ciphermq.server.context import ProtocolExtension, ServerContext
 from ciphermq.server.engine.interface import Published
 from ciphermq.transport.tls_connection import TlsConnection
 from ciphermq.v1 import message as v1
 from ciphermq.v1.catalog import v1_catalog
 from ciphermq.v1.connection import V1Connection
+from ciphermq.v1.server import ownership
 from ciphermq.v1.server.publishing import note_message
 from ciphermq.v1.server.session import V1Session
 
@@ -35,13 +37,19 @@ class V1Protocol:
         except BatchError as error:
             raise BadRequest(f"this is no message of CipherMQ 1.x: {error}") from error
         default_key = "" if parsed.exchange else parsed.receiver
-        return v1.header(
+        header = v1.header(
             parsed,
             client=client,
             exchange=parsed.exchange or "",
             routing_key=parsed.routing_key or default_key,
             now_ms=context.now_ms(),
         )
+        context.require_publish(client, header)  # or the next refusal would describe the route
+        ownership.require_route(context, header, parsed.receiver)
+        return header
+
+    async def check_binding(self, context: ServerContext, client: str, binding: Binding) -> None:
+        await ownership.check_binding(context, client, binding)
 
     def note_stored(
         self,

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 from typing import Final
 
-from ciphermq.errors import AccessRefused, NotFound
+from ciphermq.errors import AccessRefused, BatchError, NotFound
+from ciphermq.protocol.envelope import Buffer
 from ciphermq.server.broker.message_kinds import MessageKind
 from ciphermq.server.broker.queues import StoredBatch
+from ciphermq.v1.message import parse
 
 
 class V1MessageIndex:
@@ -54,6 +56,13 @@ class V1MessageIndex:
         return known if isinstance(known, list) else [known]
 
 
+def _receiver_of(stored: Buffer) -> str:
+    try:
+        return parse(stored).receiver
+    except BatchError:
+        return ""
+
+
 V1_MESSAGES: Final[MessageKind] = MessageKind(
     protocol="CipherMQ 1.x",
     # A 1.x client never acks a message that it has seen before. So an ack timeout would redeliver
@@ -64,4 +73,5 @@ V1_MESSAGES: Final[MessageKind] = MessageKind(
     # A 1.x receiver waits for the answer to each ack, so don't delay acks to batch them.
     acks_linger=False,
     new_index=V1MessageIndex,
+    receiver_of=_receiver_of,
 )
