@@ -39,6 +39,11 @@ def server(deployment: ClassicDeployment) -> Iterator[None]:
         yield
 
 
+def register(call: Call) -> None:
+    """Run our receiver until it has registered its signed key and declared its queue."""
+    until(lambda: "Subscribed to queue" in call("receiver", "1.5", "--wait", "0.3").output)
+
+
 class Outcome(NamedTuple):
     status: int
     output: str
@@ -92,7 +97,8 @@ def test_every_generations_files_run_unchanged(
     received = deployment.received(generation)
     assert len({each["message_id"] for each in received}) == 25
     for each in received:
-        assert list(each) == ["message_id", "message", "timestamp"]
+        assert list(each) == ["message_id", "message", "timestamp", "sender"]
+        assert each["sender"] == "sender_1"
         assert isinstance(each["timestamp"], float)
         message_id = re.escape(each["message_id"])
         assert re.search(
@@ -169,7 +175,7 @@ def test_a_sender_without_a_server_fails(deployment: ClassicDeployment, call: Ca
 def test_the_programs_print_json_events_and_set_their_exit_status(
     deployment: ClassicDeployment, call: Call
 ) -> None:
-    receive_independently(deployment, "1.5", 0)
+    register(call)
     sender = call("sender", "1.5", "--json", "--count", "3")
     receiver = call("receiver", "1.5", "--json", "--count", "3", "--wait", "120")
     assert sender.status == receiver.status == 0
@@ -192,12 +198,12 @@ def test_our_programs_exchange_messages_with_independent_ones(
 ) -> None:
     """Their receiver reads what our sender sends, and our receiver what their sender sends."""
     receive_independently(deployment, generation, 0)
-    assert call("sender", generation, "--count", "12").status == 0
+    assert call("sender", generation, "--count", "12", allow_unsigned=True).status == 0
     receive_independently(deployment, generation, 12)
     kind = PipelinedSender if generation == "1.5" else Sender
     sender = kind(place(deployment, "sender_1"), "sender_1", "receiver_1", BINDING, generation)
     asyncio.run(sender.run([f"text {number} €" for number in range(5)]))
-    assert call("receiver", generation, "--count", "5").status == 0
+    assert call("receiver", generation, "--count", "5", allow_unsigned=True).status == 0
     found = {each["message_id"]: each["message"] for each in deployment.received(generation)}
     assert found == sender.sent
 
@@ -218,8 +224,10 @@ def test_a_stopped_receiver_prints_its_count(
 
 
 @pytest.mark.usefixtures("server")
-def test_an_interrupted_sender_exits_without_a_traceback(deployment: ClassicDeployment) -> None:
-    receive_independently(deployment, "1.5", 0)
+def test_an_interrupted_sender_exits_without_a_traceback(
+    deployment: ClassicDeployment, call: Call
+) -> None:
+    register(call)
     sender = deployment.sender("1.5", "--count", "1000000")
     sender.wait_for("Server ACK received")
     os.kill(sender.pid, signal.SIGINT)
@@ -229,7 +237,7 @@ def test_an_interrupted_sender_exits_without_a_traceback(deployment: ClassicDepl
 
 @pytest.mark.usefixtures("server")
 def test_a_messages_text_is_not_logged(deployment: ClassicDeployment, call: Call) -> None:
-    receive_independently(deployment, "1.5", 0)
+    register(call)
     assert call("sender", "1.5", "--count", "1").status == 0
     status, output = call("receiver", "1.5", "--count", "1")
     assert status == 0

@@ -27,6 +27,7 @@ from ciphermq.v1.programs.key_files import find_own_key
 from ciphermq.v1.programs.peer import V1Peer, dialect_of
 from ciphermq.v1.programs.receiver import V1Receiver
 from ciphermq.v1.programs.record import ReceivedFile, ReceivedMessage
+from ciphermq.v1.programs.refused import RefusedFile
 from ciphermq.v1.protocol import messages as protocol
 from ciphermq.v1.protocol.codec import encode_reply
 from ciphermq.v1.protocol.messages import Command, ErrorReply, InvalidCommand, MessageReply, Reply
@@ -99,7 +100,8 @@ class Run:
         wait: float | None = None,
         **changes: Any,
     ) -> None:
-        values = deployment.values("1.4", "receiver") | {"server_port": server.port} | changes
+        values = deployment.values("1.4", "receiver") | {"server_port": server.port}
+        values |= {"allow_unsigned": True} | changes  # these messages are those of 1.x
         for name in ("certificate_path", "client_cert_path", "client_key_path"):
             path = deployment.directory / "1.4" / "receiver" / values["tls"][name]
             values["tls"][name] = os.path.normpath(path)
@@ -270,7 +272,7 @@ async def test_the_receiver_goes_on_after_a_server_restart(
     assert run.texts == ["while away"]
 
 
-async def test_what_does_not_open_stays_with_the_server(
+async def test_what_does_not_open_is_set_aside(
     deployment: ClassicDeployment, server: Server, tmp_path: Path
 ) -> None:
     wrong = message("for another", "m-3")
@@ -279,14 +281,13 @@ async def test_what_does_not_open_stays_with_the_server(
     server.push(MessageReply("m-3", wrong.message.replace(b'"nonce": "', b'"nonce": "AAAA')))
     run = Run(deployment, server, tmp_path)
     async with run.running():
-        await run.until(lambda: run.count("confirmed") == 1 and run.count("refused") == 3)
-        assert "ciphermq-1.5" in next(line for event, line in run.said if event == "refused")
-        server.push(bad)
-        server.push(message("more", "m-5"))
-        await run.until(lambda: run.count("confirmed") == 2)
+        await run.until(lambda: run.count("confirmed") == 4)
     assert run.count("refused") == 3
-    assert run.texts == ["fine", "more"]
-    assert set(server.queues[QUEUE]) == {"m-1", "m-2", "m-3"}
+    assert "ciphermq-1.5" in next(line for event, line in run.said if event == "refused")
+    assert run.texts == ["fine"]
+    kept = RefusedFile(run.record.path).read()
+    assert [each.message_id for each in kept] == ["m-1", "m-2", "m-3"]
+    assert not server.queues[QUEUE]
 
 
 @pytest.mark.parametrize("cipher", list(PayloadCipher))

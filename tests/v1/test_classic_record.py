@@ -25,13 +25,14 @@ def path(tmp_path: Path) -> Path:
     return tmp_path / "data" / "received_messages.jsonl"
 
 
-def test_a_line_is_as_1x_wrote_it(path: Path) -> None:
+def test_a_line_has_the_members_of_1x_and_its_sender(path: Path) -> None:
     with ReceivedFile(path) as record:
         record.add([ReceivedMessage("s-1-r", "grüße\n\x1b", 1757314980.25)])
     assert (
         path.read_bytes()
         == (
-            '{"message_id": "s-1-r", "message": "grüße\\n\\u001b", "timestamp": 1757314980.25}\n'
+            '{"message_id": "s-1-r", "message": "grüße\\n\\u001b", "timestamp": 1757314980.25, '
+            '"sender": null}\n'
         ).encode()
     )
 

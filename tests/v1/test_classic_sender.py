@@ -103,6 +103,7 @@ async def server(
     running = Server(context)
     await running.start()
     running.keys["receiver_1"] = PUBLIC
+    running.certificates = certs
     yield running
     await running.stop()
 
@@ -119,13 +120,14 @@ class Run:
         *,
         count: int = 20,
         accept_new: bool = False,
+        allow_unsigned: bool = False,
         **pace: Any,
     ) -> None:
         values = deployment.values(generation, "sender")
         for name in ("certificate_path", "client_cert_path", "client_key_path"):
             path = deployment.directory / "1.5" / "sender" / values["tls"][name]
             values["tls"][name] = os.path.normpath(path)
-        values["server_port"] = server.port
+        values |= {"server_port": server.port, "allow_unsigned": allow_unsigned}
         if generation == "1.5":
             values["sender"] |= {"num_messages": count, "batch_delay_ms": 0} | pace
         path = directory / "config.json"
@@ -366,14 +368,14 @@ def test_a_new_private_key_never_passes_for_a_public_key(tmp_path: Path) -> None
 async def test_the_sender_says_when_no_copied_key_protects_it(
     deployment: ClassicDeployment, server: Server, tmp_path: Path
 ) -> None:
-    server.keys["receiver_1"] = FALSE_KEY
-    first = Run(deployment, server, tmp_path, "1.4.0", count=1)
+    server.keys["receiver_1"], server.certificates = FALSE_KEY, None
+    first = Run(deployment, server, tmp_path, "1.4.0", count=1, allow_unsigned=True)
     await first.program.run()
     assert first.events["key_unchecked"] == 1
     # The true key is copied too late, and not over the saved one.
     (tmp_path / "keys").mkdir()
     (tmp_path / "keys" / "receiver_1_public.key").write_text(PUBLIC)
-    second = Run(deployment, server, tmp_path, "1.4.0", count=1)
+    second = Run(deployment, server, tmp_path, "1.4.0", count=1, allow_unsigned=True)
     await second.program.run()
     assert (second.events["key_unchecked"], second.events["key_conflict"]) == (0, 1)
 

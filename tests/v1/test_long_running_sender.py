@@ -71,7 +71,10 @@ class Server(LittleServer):
     ) -> list[Reply]:
         if writer in self.frozen:
             return []
-        if isinstance(command, messages.GetKey) and self.key_replies is not None:
+        if (
+            isinstance(command, messages.GetKey | messages.GetSignedKey)
+            and self.key_replies is not None
+        ):
             return self.key_replies
         if isinstance(command, messages.V1PublishBatch):
             key = command.routing_key
@@ -168,7 +171,7 @@ class Run:
 
 @pytest.fixture(scope="module")
 def certificates(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    return make_certificates(tmp_path_factory.mktemp("long") / "certs", "alice")
+    return make_certificates(tmp_path_factory.mktemp("long") / "certs", "alice", *RECEIVERS)
 
 
 @pytest.fixture
@@ -214,7 +217,7 @@ async def test_slow_lines_share_one_connection(server: Server, start: Start, kin
     for event in ("sending", "removed"):  # messages that go together can share such a line
         assert 3 <= counts.pop(event) <= 6
     each_message = {"encrypted": 6, "acknowledged": 6}
-    assert counts == once | each_message | {"key": 2, "key_unchecked": 2}
+    assert counts == once | each_message | {"key": 2}
 
 
 @every_file

@@ -56,9 +56,9 @@ async def test_receivers_that_start_during_an_outage_wait_for_its_end(
     caplog.set_level(logging.INFO, "ciphermq")
     monkeypatch.setattr(receiver, "RETRY_PAUSE", 0.01)
     monkeypatch.setattr(outcomes, "_catalog_failures", OutageLog(outcomes._log, None))
-    attempts, register = [], V1Session._register
+    attempts, run_command = [], V1Session._do_command
     monkeypatch.setattr(
-        V1Session, "_register", lambda *given: attempts.append(given[0]) or register(*given)
+        V1Session, "_do_command", lambda *given: attempts.append(given[0]) or run_command(*given)
     )
     postgres, classic = shared_postgres(), ClassicDeployment(tmp_path)
     name = await postgres.new_database()

@@ -49,8 +49,7 @@ def make_app(first: str | None = None) -> typer.Typer:
     made = typer.Typer(
         name="ciphermq",
         cls=help_pages.PlainHelpGroup,
-        help="A message queue whose broker can't read, forge or swap messages. The exceptions are "
-        "`ciphermq sender` and `ciphermq receiver`, which sign nothing: see their help.",
+        help="A message queue whose broker can't read, forge or swap messages.",
         no_args_is_help=True,
         pretty_exceptions_enable=False,
         rich_markup_mode=None,

@@ -16,12 +16,15 @@ class V1Peers(Protocol):
     """Exchanges keys and messages with clients of CipherMQ 1.x.
 
     Get this object from `Client.v1`. The broker must have `[one_x]` enabled in its configuration.
-    Registering and fetching keys work only with the broker's `cmq://` URL. A 1.x key is not signed,
-    so it is used only after a person has confirmed (pinned) its fingerprint.
+    Registering and fetching keys work only with the broker's `cmq://` URL. A 1.x key is used
+    only after a person has confirmed (pinned) its fingerprint.
     """
 
     async def register_key(self) -> None:
         """Register this identity's 1.x key with the broker, so that 1.x senders can seal to it.
+
+        The key is signed. `ciphermq sender` uses it until the identity's present certificate
+        expires, so register it again after a renewal.
 
         Raises:
             ConfigError: The identity's `identity.toml` doesn't enable `[one_x]`.
@@ -57,7 +60,8 @@ class V1Peers(Protocol):
     ) -> str:
         """Seal a message for a 1.x client, and wait until the broker has it on disk.
 
-        The receiver can't verify who sent it. Keys are cached for five minutes.
+        The message is signed, which only `ciphermq receiver` verifies. Keys are cached for five
+        minutes.
 
         Args:
             to: The 1.x client that can open the message.

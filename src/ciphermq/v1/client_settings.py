@@ -128,7 +128,7 @@ class V1Part(_Part):
 
 
 class BindingPart(_Part):
-    """One of ``bindings``: a route to a queue. A sender declares it, and a receiver accepts it."""
+    """One of ``bindings``: a queue, exchange and binding for a client to declare."""
 
     queue_name: Name = Field(description=_NAME)
     exchange_name: Name = Field(description=_NAME)
@@ -212,6 +212,17 @@ class ReceiverFile(ClientFile):
     )
     """The clients whose messages are accepted. If the file names none, all clients may send."""
     allow_unsigned: bool = Field(default=False, description="true or false")
+
+    @property
+    def declared(self) -> tuple[BindingPart, ...]:
+        """The routes to the receiver's queue: its own, and the further ones in `bindings`."""
+        own = BindingPart(
+            queue_name=self.queue_name,
+            exchange_name=self.exchange_name,
+            routing_key=self.routing_key,
+        )
+        further = (each for each in self.bindings if each.queue_name == self.queue_name)
+        return tuple(dict.fromkeys([own, *further]))
 
 
 class SenderFile(ClientFile):

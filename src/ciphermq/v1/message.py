@@ -9,6 +9,7 @@ fields::
      "nonce": BASE64,
      "ciphertext": BASE64,
      "tag": BASE64,                 only in version 1.4.0
+     "signature": BASE64,           only from our senders (`ciphermq.v1.signing`)
      "sent_time": ...,              and whatever else a client adds
     }
 
@@ -17,8 +18,8 @@ If the field ``tag`` is missing or empty, the authentication tag is at the end o
 A 1.x message begins with ``{`` and a sealed batch with ``CMQ2``, so the first byte identifies the
 kind.
 
-Nothing in the message is signed or authenticated, so anyone who can publish can write any id,
-receiver and time. The checks here only keep one client's text from harming another client. The
+Nothing is verified here, so anyone who can publish can have written any id, receiver and time.
+The checks here only keep one client's text from harming another client. The
 message must be one line, so that it can't pass for several messages. Its id must be one word, so
 that it can stand in the middle of a protocol line. No JSON field may be repeated, so that all JSON
 parsers read the same values.
@@ -49,6 +50,7 @@ _TAG: Final = "tag"
 _SENT_TIME: Final = "sent_time"
 _EXCHANGE: Final = "exchange"
 _ROUTING_KEY: Final = "routing_key"
+SIGNATURE: Final = "signature"
 
 
 class Dialect(msgspec.Struct, frozen=True):
@@ -79,6 +81,8 @@ class V1Message(msgspec.Struct, frozen=True):
     routing_key: str | None
     text: bytes
     """The whole message's JSON as it was received, without surrounding white space."""
+    signature: str | None = None
+    """The record of the message's session, or None if the message is unsigned."""
 
 
 def parse(data: Buffer) -> V1Message:
@@ -110,6 +114,7 @@ def parse(data: Buffer) -> V1Message:
         _text_or_none(members, _EXCHANGE),
         _text_or_none(members, _ROUTING_KEY),
         raw,
+        _text_or_none(members, SIGNATURE),
     )
 
 

@@ -4,9 +4,8 @@ Each message has a fresh 32-byte session key and a 12-byte nonce. The session ke
 receiver's X25519 key (`ciphermq.v1.keys`), and encrypts the text without associated data. The tag
 is at the end of the ciphertext or in a JSON field of its own. Everything is in base64.
 
-Unlike a sealed batch, such a message does not prove its sender, and is not bound to its id,
-receiver, queue or time. Anyone who gets the receiver's key later can still decrypt it. So a
-receiver opens such messages only if its identity allows that, and delivers them as unverified.
+Such a message does not prove its sender, and is not bound to its id, receiver, queue or time.
+`ciphermq.v1.signing` adds that. Anyone who gets the receiver's key later can decrypt both kinds.
 """
 
 from __future__ import annotations
@@ -14,7 +13,8 @@ from __future__ import annotations
 import base64
 import binascii
 import secrets
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from typing import Any, Final
 
 from cryptography.exceptions import InvalidTag
@@ -29,7 +29,7 @@ from ciphermq.v1 import message as model
 from ciphermq.v1.keys import V1Key
 from ciphermq.v1.message import Dialect, V1Message
 
-_NONCE_SIZE: Final = 12
+NONCE_SIZE: Final = 12
 _CIPHERS: Final[Mapping[PayloadCipher, type[ChaCha20Poly1305 | AESGCM]]] = {
     PayloadCipher.CHACHA20_POLY1305: ChaCha20Poly1305,
     PayloadCipher.AES_256_GCM: AESGCM,
@@ -54,21 +54,24 @@ def seal_message(
     key can't be used, `UsageError` for an invalid id or too long a text.
     """
     session_key = secrets.token_bytes(SESSION_KEY_SIZE)
-    if not dialect.separate_tag:
-        # A 1.4.0 receiver requires the field "tag" and appends it to the ciphertext. Later
-        # receivers ignore that field. So an empty tag works for both.
-        others = {"tag": "", **(others or {})}
     return assemble(
         text,
         session_key,
-        secrets.token_bytes(_NONCE_SIZE),
+        secrets.token_bytes(NONCE_SIZE),
         custody.seal(dialect.seal, public_key, session_key),
         message_id=message_id,
         receiver=receiver,
         dialect=dialect,
         sent_time=sent_time,
-        others=others,
+        others={**empty_tag(dialect), **(others or {})},
     )
+
+
+def empty_tag(dialect: Dialect) -> dict[str, str]:
+    """Return the further members of a message whose tag is at the end of its ciphertext."""
+    # A 1.4.0 receiver requires the field "tag" and appends it to the ciphertext. Later receivers
+    # ignore that field. So an empty tag works for both.
+    return {} if dialect.separate_tag else {"tag": ""}
 
 
 def assemble(
@@ -85,8 +88,8 @@ def assemble(
 ) -> bytes:
     """Encrypt `text` and build the message, from the given keys and nonce.
 
-    This step has no randomness, so that test vectors can check every byte. Only those tests and
-    `seal_message` may call it.
+    This step has no randomness, so that test vectors can check every byte. Only those tests,
+    `seal_message` and `SendingSession` may call it.
     """
     ciphertext = _CIPHERS[dialect.cipher](session_key).encrypt(nonce, text, None)
     tag = None
@@ -104,10 +107,17 @@ def assemble(
     )
 
 
-def open_message(message: V1Message, *, receiver: str, key: V1Key, dialect: Dialect) -> bytes:
+def open_message(
+    message: V1Message,
+    *,
+    receiver: str,
+    key: V1Key,
+    dialect: Dialect,
+    ciphers: Sequence[PayloadCipher] = (),
+) -> bytes:
     """Decrypt a message for the client `receiver`, and return its text. The sender is not verified.
 
-    Raises a different kind of `BatchError` for each fault.
+    `ciphers` are tried in place of the dialect's. Each fault raises its own kind of `BatchError`.
     """
     # 1. The message is for this receiver: the server may have put it into the wrong queue.
     if message.receiver != receiver:
@@ -115,22 +125,28 @@ def open_message(message: V1Message, *, receiver: str, key: V1Key, dialect: Dial
             f"the message {message.message_id!r} is for {v1_format.shortened(message.receiver)!r}; "
             f"this is {receiver!r}"
         )
-    # 2. The message's fields are valid base64, and the nonce and the tag have the right sizes.
+    # 2. The message's fields are valid base64, and the nonce has the right size.
     sealed_key = _bytes(message.enc_session_key, "enc_session_key")
-    nonce = _bytes(message.nonce, "nonce", _NONCE_SIZE)
+    nonce = _bytes(message.nonce, "nonce", NONCE_SIZE)
+    # 3. The session key opens with the private key, as sealed by the configured version.
+    session_key = key.unseal(dialect.seal, sealed_key)
+    # 4. The text opens with the session key.
+    return decrypt(message, session_key, nonce, ciphers or (dialect.cipher,))
+
+
+def decrypt(
+    message: V1Message, session_key: bytes, nonce: bytes, ciphers: Sequence[PayloadCipher]
+) -> bytes:
+    """Return the text that one of `ciphers` yields. Raises `BodyRefused` or `MalformedBatch`."""
     ciphertext = _bytes(message.ciphertext, "ciphertext")
     if message.tag is not None:
         ciphertext += _bytes(message.tag, "tag", TAG_SIZE)
-    # 3. The session key opens with the private key, as sealed by the configured version.
-    session_key = key.unseal(dialect.seal, sealed_key)
-    # 4. The text opens with the session key. Both ciphers reject texts shorter than a tag.
-    try:
-        return _CIPHERS[dialect.cipher](session_key).decrypt(nonce, ciphertext, None)
-    except InvalidTag:
-        raise BodyRefused(
-            f"the text of the message {message.message_id!r} can't be decrypted with its session "
-            "key"
-        ) from None
+    for cipher in ciphers:
+        with suppress(InvalidTag):  # both ciphers also reject a text that is shorter than a tag
+            return _CIPHERS[cipher](session_key).decrypt(nonce, ciphertext, None)
+    raise BodyRefused(
+        f"the text of the message {message.message_id!r} can't be decrypted with its session key"
+    )
 
 
 def _base64(data: bytes) -> str:

@@ -15,7 +15,12 @@ from pathlib import Path
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ec
-from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
+from cryptography.hazmat.primitives.serialization import (
+    Encoding,
+    NoEncryption,
+    PrivateFormat,
+    load_pem_private_key,
+)
 from cryptography.x509.oid import NameOID
 
 
@@ -40,6 +45,14 @@ def make_certificates(directory: Path, *clients: str) -> Path:
             issued = issued.add_extension(x509.SubjectAlternativeName(names), critical=False)
         _write(stem, issued.sign(ca_key, hashes.SHA384()), key)
     return directory
+
+
+def renew(directory: Path, client: str, *, name: str | None = None) -> None:
+    """Give `client` a new key and certificate, under its own name or else under `name`."""
+    ca_key = load_pem_private_key((directory / "ca.key").read_bytes(), None)
+    key = ec.generate_private_key(ec.SECP384R1())
+    issued = _builder(_name(name or client), _name("CipherMQ CA"), key)
+    _write(directory / "clients" / client / "client", issued.sign(ca_key, hashes.SHA384()), key)
 
 
 def _name(common: str) -> x509.Name:

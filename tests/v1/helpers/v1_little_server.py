@@ -7,9 +7,11 @@ which is thereby tested over real sockets and real TLS too.
 from __future__ import annotations
 
 import asyncio
+import base64
 import contextlib
 import ssl
 from collections import defaultdict
+from pathlib import Path
 
 from ciphermq.errors import BatchError
 from ciphermq.testing.processes import free_port
@@ -26,6 +28,7 @@ from ciphermq.v1.protocol.messages import (
     Reply,
 )
 from ciphermq.v1.signing import records
+from v1.helpers.signing import signed_key, signer_of
 
 
 class LittleServer:
@@ -40,6 +43,8 @@ class LittleServer:
         self.port = free_port()
         self.keys: dict[str, str] = {}
         self.signed_keys: dict[str, str] = {}
+        self.certificates: Path | None = None
+        """The directory with whose certificates the receivers sign their entries in `keys`."""
         self.queues: defaultdict[str, dict[str, bytes]] = defaultdict(dict)
         self.stored: list[str] = []
         self.commands: list[str] = []
@@ -106,8 +111,8 @@ class LittleServer:
             case messages.RegisterSignedKey(record):
                 self.signed_keys[records.parse(records.KEY, record).record.receiver] = record
                 return [FixedReply.KEY_REGISTERED]
-            case messages.GetSignedKey(client) if client in self.signed_keys:
-                return [messages.PublicKeyReply(self.signed_keys[client])]
+            case messages.GetSignedKey(client) if record := self._signed_key(client):
+                return [messages.PublicKeyReply(record)]
             case messages.GetKey() | messages.GetSignedKey():
                 return [FixedReply.KEY_NOT_FOUND]
             case messages.V1Publish(exchange, key, text):
@@ -120,6 +125,17 @@ class LittleServer:
                 return self._ack(message_id, writer)
             case _:
                 return [ErrorReply("not here")]
+
+    def _signed_key(self, client: str) -> str | None:
+        record = self.signed_keys.get(client)
+        if self.certificates is None:
+            return record
+        if client not in self.keys:
+            return None
+        key = base64.b64decode(self.keys[client])
+        if record is None or records.parse(records.KEY, record).record.public_key != key:
+            self.signed_keys[client] = signed_key(signer_of(self.certificates, client), client, key)
+        return self.signed_keys[client]
 
     def _publish(
         self, exchange: str, key: str, text: bytes, writer: asyncio.StreamWriter

@@ -53,6 +53,7 @@ class Run:
             queue_name="q",
             routing_key="k",
             receiver_client_ids=["bob"],
+            allow_unsigned=True,
             tls={
                 "certificate_path": place.ca,
                 "client_cert_path": place.certificate,

@@ -89,6 +89,7 @@ class ChainVerifier:
         crl_der: bytes | Sequence[bytes] | None = None,
         *,
         dedicated: bool = False,
+        lenient: bool = False,
     ) -> None:
         """Trust the CA certificates `ca_ders`. `crl_der` holds their CRLs, one for each CA.
 
@@ -97,6 +98,10 @@ class ChainVerifier:
         certificate may sign, even without CipherMQ's key usage for signing. A dedicated CA also
         needs no CRL, although its CRL is still checked if there is one.
 
+        `lenient` is for signers that have only a certificate for TLS, and no way to fetch CRLs.
+        Every client's certificate may then sign, unless CipherMQ has issued it as TLS-only. A CRL
+        is optional, and may have expired.
+
         Raises `CertificateError` for a certificate that is not a CA's, and `RevocationListStale`
         for a CRL that none of the CAs has signed.
         """
@@ -104,6 +109,7 @@ class ChainVerifier:
             raise CertificateError("no CA to trust: its certificate (ca.crt) is missing")
         self.authorities = tuple(_load_authority(der) for der in ca_ders)
         self.dedicated = dedicated
+        self._lenient = lenient
         if dedicated and any(map(profiles.is_own_ca, self.authorities)):
             # With `dedicated`, a client's certificate may sign without having the key usage for
             # signing, and the CA needs no CRL. That is unsafe for a CA that CipherMQ has made: its
@@ -257,7 +263,7 @@ class ChainVerifier:
         """Return an independent verifier that starts with the same CAs and CRLs."""
         encoding = serialization.Encoding.DER
         ders = [each.public_bytes(encoding) for each in self.authorities]
-        other = ChainVerifier(ders, dedicated=self.dedicated)
+        other = ChainVerifier(ders, dedicated=self.dedicated, lenient=self._lenient)
         other._update(lambda _: self.revocation_lists)
         return other
 
@@ -295,19 +301,15 @@ class ChainVerifier:
         # 3. The certificate is not revoked now. The time of signing is irrelevant here, because the
         #    thief of a key can claim any time.
         crl = self._crls.get(verified.authority)
-        if crl is None and self.dedicated:
+        if crl is None and (self.dedicated or self._lenient):
             return info
         if crl is None:
             raise RevocationListStale(
                 f"no CRL of {verified.authority.subject.rfc4514_string()!r}, so no "
                 "certificate can be checked: put the CA's crl.pem in place"
             )
-        crl.check_current(now_ms)
-        if crl.points and crl.points.isdisjoint(verified.points):
-            raise RevocationListStale(
-                f"the CRL is only for certificates that name {min(crl.points)}, which "
-                f"that of {info.client_id!r} does not: have it issued with that address"
-            )
+        if not self._lenient:
+            _check_covers(crl, verified, now_ms)
         if info.serial in crl.serials:
             raise SenderRevoked(
                 f"the certificate of {info.client_id!r} (serial "
@@ -318,7 +320,8 @@ class ChainVerifier:
     def _verify(self, leaf: bytes, at_ms: int) -> _Verified:
         try:
             certificate = x509.load_der_x509_certificate(leaf)
-            info = _signer_info(certificate, leaf, dedicated=self.dedicated)
+            info = _signer_info(certificate, leaf, usage_required=not self._lenient)
+            self._check_may_sign(certificate, info.client_id)
             authority = self._anchor_of(certificate, _nearest_valid_time(certificate, at_ms))
             points = names.crl_addresses(certificate)
         except CertificateError as error:
@@ -333,6 +336,19 @@ class ChainVerifier:
             last_ms=min(info.not_after_ms, dates.to_ms(authority.not_valid_after_utc)),
         )
 
+    def _check_may_sign(self, certificate: x509.Certificate, client_id: str) -> None:
+        if self._lenient:
+            own = filter(profiles.is_own_ca, self.authorities)
+            is_own = any(certificate.issuer == authority.subject for authority in own)
+            may_sign = not (is_own and names.only_connects(certificate))
+        else:
+            may_sign = self.dedicated or names.may_sign(certificate)
+        if not may_sign:
+            raise SenderMayNotSign(
+                f"the certificate of {client_id!r} may not sign batches and key records "
+                f"(usage {names.SIGNING_USAGE.dotted_string})"
+            )
+
     def _anchor_of(self, certificate: x509.Certificate, moment: datetime) -> x509.Certificate:
         policy = (
             verification.PolicyBuilder()
@@ -344,9 +360,9 @@ class ChainVerifier:
         try:
             path = policy.build_client_verifier().verify(certificate, [])
         except verification.VerificationError as error:
+            client_id = names.client_id_of(certificate, usage_required=False)
             raise UntrustedSender(
-                f"the certificate of {names.client_id_of(certificate)!r} does not lead to our "
-                f"CA: {error}"
+                f"the certificate of {client_id!r} does not lead to our CA: {error}"
             ) from error
         return path.chain[-1]
 
@@ -354,6 +370,16 @@ class ChainVerifier:
         if len(self._signers) >= MAX_SIGNERS:
             self._signers.popitem(last=False)
         self._signers[leaf] = verified
+
+
+def _check_covers(crl: RevocationList, verified: _Verified, now_ms: int) -> None:
+    """Raise `RevocationListStale` unless `crl` is current, and speaks for this certificate."""
+    crl.check_current(now_ms)
+    if crl.points and crl.points.isdisjoint(verified.points):
+        raise RevocationListStale(
+            f"the CRL is only for certificates that name {min(crl.points)}, which "
+            f"that of {verified.info.client_id!r} does not: have it issued with that address"
+        )
 
 
 def _rollback_error(number: int, highest: int) -> RevocationListStale:
@@ -383,17 +409,12 @@ def _nearest_valid_time(certificate: x509.Certificate, at_ms: int) -> datetime:
     return max(earliest, min(latest, dates.from_ms(at_ms)))
 
 
-def _signer_info(certificate: x509.Certificate, der: bytes, *, dedicated: bool) -> SignerInfo:
-    client_id = names.client_id_of(certificate)  # this also requires the usage clientAuth
+def _signer_info(certificate: x509.Certificate, der: bytes, *, usage_required: bool) -> SignerInfo:
+    client_id = names.client_id_of(certificate, usage_required=usage_required)
     # The byte before the signature counts its unused bits, and is not signed. `cryptography`
     # accepts a certificate in which somebody has changed that byte, but TLS doesn't.
     if not der.endswith(b"\0" + certificate.signature):
         raise UntrustedSender(f"the certificate of {client_id!r} has a malformed signature")
-    if not dedicated and not names.may_sign(certificate):
-        raise SenderMayNotSign(
-            f"the certificate of {client_id!r} may not sign batches and key records "
-            f"(usage {names.SIGNING_USAGE.dotted_string})"
-        )
     key = certificate.public_key()
     if not isinstance(key, ec.EllipticCurvePublicKey) or key.curve.name not in signatures.CURVES:
         raise UntrustedSender(f"the key of {client_id!r} is not on P-256, P-384 or P-521")

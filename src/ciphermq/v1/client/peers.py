@@ -4,7 +4,7 @@
 opens its own connection. A hostile broker can send any key, so a key is used only if a person has
 pinned its fingerprint.
 
-Messages are sent over `cmq/2`, one per batch. Each message is sealed only once. If it must be
+Messages are sent over `cmq/2`, one per batch. Each message is signed and sealed once. If it is
 resent on a new connection, its bytes and its id stay the same, so the broker stores it once.
 """
 
@@ -13,15 +13,17 @@ from __future__ import annotations
 import asyncio
 import secrets
 from datetime import UTC, datetime
+from functools import partial
 from typing import Final
 
-from ciphermq._common import limits
+from ciphermq._common import clock, limits
 from ciphermq._common.process.threads import in_thread
 from ciphermq.client.connection.backoff import Backoff
 from ciphermq.client.context import ClientContext
 from ciphermq.client.sending.outgoing import outgoing_message
 from ciphermq.client.sending.publisher import OrderedPublisher, PublishStream
 from ciphermq.client.v1_peers import V1PeersFactory
+from ciphermq.crypto.pki import dates
 from ciphermq.errors import (
     ConfigError,
     ConnectFailed,
@@ -40,10 +42,13 @@ from ciphermq.v1.keys import read_public_key, write_public_key
 from ciphermq.v1.message import Dialect
 from ciphermq.v1.protocol import messages
 from ciphermq.v1.protocol.messages import Command, Reply
-from ciphermq.v1.seal import seal_message
+from ciphermq.v1.signing import records
+from ciphermq.v1.signing.sessions import SendingSession
+from ciphermq.v1.signing.text_ids import TextIds
 
 _LOST_CONNECTIONS: Final = 3
 """A request fails once this many of its connections have ended without an answer."""
+_MAX_SESSIONS: Final = 1000
 
 
 class V1PeerExchange:
@@ -54,6 +59,8 @@ class V1PeerExchange:
         self._publisher = publisher
         self._stream = PublishStream(limits.SEND_WINDOW, for_callers=True)
         self._keys = V1KeyCache(context.identity.trust, self._fetch_key)
+        self._ids = TextIds()
+        self._sessions: dict[tuple[str, str, str], SendingSession] = {}
 
     async def register_key(self) -> None:
         """Register this identity's 1.x key with the broker. See `V1Peers.register_key`."""
@@ -63,6 +70,14 @@ class V1PeerExchange:
                 f"{self._context.name!r} accepts no messages of CipherMQ 1.x: enable [one_x] in "
                 "its identity.toml"
             )
+        identity, now_ms = self._context.identity, clock.now_ms()
+        # Nothing signs this key again by itself, so the record lasts as long as the certificate.
+        expires_ms = dates.to_ms(identity.certificate.not_valid_after_utc)
+        body = records.KeyBody(identity.name, reader.key.public_key, now_ms, expires_ms)
+        record = await in_thread(records.sign, records.KEY, body, identity.signer)
+        reply = await self._ask(messages.RegisterSignedKey(record))
+        if reply not in (messages.FixedReply.KEY_REGISTERED, messages.FixedReply.UNKNOWN_COMMAND):
+            raise _refused("the 1.x key was not registered", reply)
         command = messages.RegisterKey(write_public_key(reader.key.public_key))
         reply = await self._ask(command)
         if reply is not messages.FixedReply.KEY_REGISTERED:
@@ -84,29 +99,41 @@ class V1PeerExchange:
         """Begin to send a 1.x message, and return a future for its id. See `V1Peers.post`."""
         dialect = self._dialect()
         message = outgoing_message(payload)
-        message_id = f"{self._context.name}-{secrets.token_hex(16)}-{to}"
+        text = self._ids.text(secrets.randbits(64), bytes(message.payload))
+        message_id = f"{self._context.name}-{text.correlation}-{to}"
+        route = exchange, to if routing_key is None else routing_key
         limit = self._context.timeouts.send
         try:
             async with asyncio.timeout(limit), self._stream.reserve():
-                sealed = seal_message(
-                    message.payload,
-                    message_id=message_id,
-                    receiver=to,
-                    public_key=await self._keys.key(to),
-                    dialect=dialect,
-                    sent_time=datetime.fromtimestamp(message.sent_ms / 1000, UTC).isoformat(),
+                session = await self._session(to, route, dialect)
+                sealed = session.seal(
+                    text.content,
+                    message_id,
+                    datetime.fromtimestamp(message.sent_ms / 1000, UTC).isoformat(),
                     # The PUBLISH frame has no fields for the exchange and the routing key, so they
                     # go into the message's JSON. 1.x receivers ignore unknown JSON fields.
-                    others={
-                        "exchange": exchange,
-                        "routing_key": to if routing_key is None else routing_key,
-                    },
+                    others={"exchange": exchange, "routing_key": route[1]},
                 )
                 return self._send(sealed, message_id, limit)
         except TimeoutError:
             raise self._publisher.timeout_error(
                 f"no capacity for another message within {limit:g} s", self._stream
             ) from None
+
+    async def _session(self, to: str, route: tuple[str, str], dialect: Dialect) -> SendingSession:
+        """Return a session that takes another message to `to`, whose key must be pinned."""
+        public_key, signer = await self._keys.key(to), self._context.identity.signer
+        session = self._sessions.get((to, *route))
+        if session is None or not session.serves(signer, public_key):
+            parties = {"sender": self._context.name, "receiver": to}
+            begin = partial(
+                SendingSession.begin, signer, dialect, public_key, route=route, **parties
+            )
+            session = await in_thread(begin) if signer.blocking else begin()
+            if len(self._sessions) >= _MAX_SESSIONS:
+                self._sessions.clear()
+            self._sessions[to, *route] = session
+        return session
 
     def _send(self, sealed: bytes, message_id: str, timeout: float) -> asyncio.Future[str]:
         answer: asyncio.Future[str] = asyncio.get_running_loop().create_future()

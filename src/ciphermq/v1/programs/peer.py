@@ -25,6 +25,7 @@ from ciphermq.v1.message import Dialect
 from ciphermq.v1.protocol import messages
 from ciphermq.v1.protocol.codec import show_reply
 from ciphermq.v1.protocol.messages import Command
+from ciphermq.v1.signing.credentials import Credentials
 from ciphermq.v1.tls import v1_client_context
 
 LOCALHOST: Final = "localhost"
@@ -53,6 +54,7 @@ class V1Peer:
     server_names: ServerNames
     read_context: Callable[[], ssl.SSLContext]
     """A function that builds a new TLS context from the current files."""
+    credentials: Credentials
 
     @classmethod
     def of(cls, file: ClientFile) -> V1Peer:
@@ -87,6 +89,7 @@ class V1Peer:
             read_context(),
             server_names,
             read_context,
+            Credentials(file),
         )
 
     async def connect(self, limit: float) -> V1ClientConnection:
@@ -95,7 +98,9 @@ class V1Peer:
         Raises the errors of `V1ClientConnection.open`.
         """
         where, context = (self.host, self.port), await in_thread(self._newest)
-        return await self.server_names.connect(where, context, limit)
+        connection = await self.server_names.connect(where, context, limit)
+        self.credentials.note_server(connection.certificate)
+        return connection
 
     def _newest(self) -> ssl.SSLContext:
         try:
