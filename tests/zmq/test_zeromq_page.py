@@ -222,9 +222,7 @@ def test_the_pages_renewal_disconnects_a_revoked_client(machine: Machine, tmp_pa
         dealer.send(b"balance")
         peer, _ = router.recv(timeout=SOON)
         own.commands("Renew and revoke without a restart")
-        (ending,) = blocks("python", "Renew and revoke without a restart")
-        exec(compile(ending, str(PAGE), "exec"), {"router": router})
-        assert not peer.alive
+        until(lambda: not peer.alive)
         with pytest.raises(ConnectionLost):
             dealer.recv(timeout=SOON)
         dealer.close(0)

@@ -110,10 +110,9 @@ async def test_a_revocation_disconnects_a_client_and_keeps_it_out(authority: Cer
             authority.revoke_last()
             router.renew(server(authority))
             alice.renew(client(authority))
-            router.end(peer, "it was revoked")
-            assert str(peer.error) == "it was revoked"
             with pytest.raises(ConnectionLost, match="ended"):
                 await alice.recv()
+            assert "revoked" in str(peer.error)
             waiting = asyncio.create_task(router.recv())
             await alice.send(b"y")
             with pytest.raises(TlsFailed, match="revoked"):

@@ -19,6 +19,7 @@ from support.key_changes.holder import CLIENTS, TIMEOUT
 from support.key_changes.machines import CA, Machines
 from support.key_changes.without_broker import WithoutBroker, copy_whole
 from support.user import pages
+from support.waiting import until
 
 pytestmark = pytest.mark.extended
 
@@ -140,13 +141,12 @@ class ZmqHolder(WithoutBroker):
             self._router.end(peer, "a new session is due")
 
     def revoke(self, name: str) -> None:
-        """A copy of the identity has an open session, which the page's program ends."""
+        """A copy of the identity has an open session, which the router ends."""
         thief = self.launch(name, "copy")
         self.stack.callback(thief.stop)
         thief.handled()
         super().revoke(name)
-        (ending,) = pages.programs(PAGE, heading="Renew and revoke without a restart")
-        exec(ending.replace("bob", name), {"router": self._router})
+        until(lambda: all(peer.client != name for peer in self._router.peers))
         with pytest.raises(TlsFailed, match="revoked"):
             thief.handled()
 

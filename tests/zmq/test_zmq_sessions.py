@@ -15,6 +15,7 @@ from ciphermq.zmq import Peer, Timeouts, TlsDealer, TlsRouter
 from ciphermq.zmq.protocol import limits
 from ciphermq.zmq.protocol.dealer import ZMQ_IDLE
 from support.security.certificates import Certificates
+from support.waiting import until
 
 pytestmark = pytest.mark.extended
 
@@ -180,12 +181,8 @@ def test_a_running_router_disconnects_a_revoked_client(authority: Certificates, 
         assert {peer.client for peer in router.peers} == {"bob", "mallory"}
         authority.revoke_last()
         router.renew(server(authority))
-        for peer in router.peers:
-            if peer.client == "mallory":
-                router.end(peer, "it was revoked")
-        assert [(who and who.client, str(why)) for who, why in ends] == [
-            ("mallory", "it was revoked")
-        ]
+        until(lambda: ends)
+        assert [(who.client, "revoked" in str(why)) for who, why in ends] == [("mallory", True)]
         with pytest.raises(ConnectionLost, match="ended"):
             mallory.recv(timeout=SOON)
         mallory.send(b"again")
@@ -196,6 +193,42 @@ def test_a_running_router_disconnects_a_revoked_client(authority: Certificates, 
         assert bob.recv(timeout=SOON) == b"still here"
         with pytest.raises(UsageError, match="server_context"):
             router.renew(client(authority, "bob"))
+
+
+def test_a_revoked_client_that_keeps_the_inbox_full_is_disconnected(
+    authority: Certificates, dealer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("ciphermq._common.limits.TRUST_POLL", 0.01)
+    monkeypatch.setattr(limits, "ZMQ_INBOX", 2)
+    with TlsRouter(server(authority)) as router:
+        port = router.socket.bind_to_random_port("tcp://127.0.0.1")
+        mallory = dealer(f"tcp://127.0.0.1:{port}", tls=client(authority, "mallory"))
+        mallory.send(b"hello")
+        peer, _ = handshake(router, mallory)
+        for _ in range(10):
+            mallory.send(b"more")
+        until(lambda: not router._may_read())
+        authority.revoke_last()
+        until(lambda: not peer.alive)
+        assert "revoked" in str(peer.error)
+
+
+def test_a_client_ends_its_session_with_a_revoked_server(
+    authority: Certificates, dealer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("ciphermq._common.limits.TRUST_POLL", 0.01)
+    authority.issue("server", server=True)
+    serial = authority.serial
+    with TlsRouter(server(authority)) as router:
+        port = router.socket.bind_to_random_port("tcp://127.0.0.1")
+        alice = dealer(f"tcp://127.0.0.1:{port}", tls=client(authority))
+        alice.send(b"hello")
+        handshake(router, alice)
+        authority.renew_crl(serial)
+        with pytest.raises(ConnectionLost, match="revoked"):
+            alice.recv(timeout=SOON)
+        alice.send(b"a secret")
+        assert _refusal(router, alice) == "TlsFailed"
 
 
 def _refusal(router: TlsRouter, refused: TlsDealer) -> str:

@@ -59,7 +59,8 @@ def server_context(
         key: Its private key.
         authority: The certificate of the CA whose clients may connect.
         revocations: The CA's CRL. Without a CRL, revoked clients can connect. With an expired CRL,
-            no client can. A newer CRL in the same file is loaded automatically.
+            no client can. A newer CRL in the same file is loaded automatically, and ends the
+            sessions of the clients that it revokes.
         passphrase: The passphrase of an encrypted `key`. If the key has a file `key.pass` beside
             it, as an identity's key does, give the passphrase that protects that file.
         anonymous: Also admit clients without a certificate.

@@ -77,10 +77,13 @@ def follow_files(
     context.follow(own, crl_files)
 
 
-def look_if_due(context: ssl.SSLContext) -> None:
-    """Let `context` check its files, unless the application has made the context itself.
+def current_crls(context: ssl.SSLContext) -> tuple[RevocationList, ...]:
+    """Let `context` check its files if that is due, and return its CRLs.
 
-    A socket calls this several times a second.
+    A context that the application has made itself has none. A socket calls this several times a
+    second.
     """
-    if isinstance(context, ReloadingContext):
-        context.look_if_due()
+    if not isinstance(context, ReloadingContext):
+        return ()
+    context.look_if_due()
+    return context.crls()

@@ -303,6 +303,14 @@ class DealerMachine:
         check_context(context, self._server_name)
         self.context = context
 
+    def end_revoked(self, is_revoked: Callable[[bytes], bool], now: float) -> None:
+        """End the sessions with a server for whose certificate (DER) `is_revoked` is true."""
+        for endpoint in list(self._live.values()):
+            session = endpoint.session
+            if session.established and is_revoked(session.peer_certificate):
+                error = ConnectionLost(f"the certificate of {self._who} has been revoked")
+                self._ended(endpoint, error, now, server_knows=False)
+
     def greet(self) -> None:
         """Begin a DEALER's session now, so that the server knows the client and can send first."""
         self._connects_eagerly = not self._is_req

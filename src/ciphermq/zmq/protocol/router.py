@@ -283,6 +283,12 @@ class RouterMachine:
         self._now += entry.speaker.closing_messages()
         self._leave(entry, ConnectionLost(reason), on_purpose=True)
 
+    def end_revoked(self, is_revoked: Callable[[bytes], bool], _now: float) -> None:
+        """End the sessions of the clients for whose certificates (DER) `is_revoked` is true."""
+        for peer in self.peers:
+            if peer.certificate and is_revoked(peer.certificate):
+                self.end(peer, f"the certificate of {peer.client} has been revoked")
+
     def take(self) -> None:
         """Note that the application has consumed all of `inbox`, so that it can be acknowledged."""
         for entry in self._unprocessed:

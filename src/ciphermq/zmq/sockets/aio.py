@@ -363,6 +363,7 @@ class _LoopSocket:
         late = self._loop.time() - self._tick_due > zmq_limits.ZMQ_TICK
         self._tick_again()
         try:
+            self._end.follow_crls()
             if self._may_read():
                 if late:
                     self._end.catch_up()

@@ -166,6 +166,7 @@ class BackgroundSocket(ABC):
         """Read messages, check the timeouts, and send what results. Return whether anything was
         read."""
         self._ticked = now
+        self._end.follow_crls()
         # Read first, so that a peer whose messages are merely unread doesn't time out.
         came = self._end.catch_up()
         # Don't check the timeouts while reading is paused because the inbox is full. The peer would

@@ -13,7 +13,7 @@ import socket
 import threading
 import time
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial
 from typing import Any, Final
@@ -23,11 +23,12 @@ from ciphermq._common import limits
 from ciphermq._common.malloc import keep_freed_memory
 from ciphermq.transport import tcp_keepalive
 from ciphermq.transport.happy_eyeballs import NEXT_ADDRESS_DELAY
+from ciphermq.transport.revoked_peers import is_revoked
 from ciphermq.zmq.protocol import limits as zmq_limits
 from ciphermq.zmq.protocol.dealer import DealerMachine
 from ciphermq.zmq.protocol.packet import TOKEN_SIZE, Buffer
 from ciphermq.zmq.protocol.router import Peer, RouterMachine
-from ciphermq.zmq.reloading import look_if_due
+from ciphermq.zmq.reloading import current_crls
 from ciphermq.zmq.sockets.cpu_yield import CpuYield
 from ciphermq.zmq.sockets.failover import ServerAddresses
 from ciphermq.zmq.sockets.host_names import HostNames, NamedEndpoint, Options
@@ -322,6 +323,18 @@ class _SocketIO:
     machine: DealerMachine | RouterMachine
     _ack_delay = _FIRST_ACK_DELAY
     _next_ack_request = 0.0
+    _applied_crls: Sequence[bytes] = ()
+
+    def follow_crls(self) -> None:
+        """Load the context's new files, and end the sessions whose peers a new CRL revokes.
+
+        Unlike `tick`, this must also run while the inbox is full. Otherwise a revoked peer could
+        keep its session by sending without a pause.
+        """
+        crls = current_crls(self.machine.context)
+        if (ders := [der for crl in crls for der in crl.ders]) != self._applied_crls:
+            self._applied_crls = ders
+            self.machine.end_revoked(lambda peer: is_revoked(peer, crls), time.monotonic())
 
     def connect(self, address: str) -> None:
         connect(self.sock, address)
@@ -523,7 +536,6 @@ class DealerIO(_SocketIO):
             self._servers.end_probe()
 
     def tick(self) -> None:
-        look_if_due(self.machine.context)
         if self._servers.is_probing:
             self._check_probe()
         now = time.monotonic()
@@ -625,7 +637,6 @@ class RouterIO(_SocketIO):
                 machine.unreachable(peer)
 
     def tick(self) -> None:
-        look_if_due(self.machine.context)
         self.look_up_again()
         self.machine.tick(time.monotonic())
 
