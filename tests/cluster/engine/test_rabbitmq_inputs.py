@@ -138,7 +138,7 @@ async def test_any_key_and_pattern_route_as_at_one_broker(engine: RabbitEngine) 
     for name in queues:
         await engine.declare_queue(QueueSpec(name))
     patterns = [words([0, 1, 2, 3, 5, 30]) for _ in range(20)]
-    for pattern in {*patterns, "#.#.#.#.z", ".".join("#" * 60) + ".z", "漢" * 85, "漢" * 86}:
+    for pattern in {*patterns, "#.#.z", ".".join("#" * 60) + ".z", "漢" * 85, "漢" * 86}:
         name = sorted(queues)[len(pattern) % len(queues)]
         if await accepted(engine.bind(Binding("e", name, pattern))):
             matcher.add(pattern, name)
@@ -191,8 +191,8 @@ async def test_a_move_names_what_a_cluster_cannot_take_before_it_begins(
     contents = JournalContents(
         [QueueSpec("bob.größe"), QueueSpec("q")],
         [ExchangeSpec("e", ExchangeType.TOPIC), ExchangeSpec("amq.mine")],
-        [Binding("e", "q", "#.#.#.#.#")],
+        [Binding("e", "q", "#.#.#")],
     )
     with pytest.raises(PreconditionFailed) as refusal:
         await check_cluster(options(vhost), topology._pool._database, contents)
-    assert all(each in str(refusal.value) for each in ("bob.größe", "amq.mine", "#.#.#.#.#"))
+    assert all(each in str(refusal.value) for each in ("bob.größe", "amq.mine", "#.#.#"))

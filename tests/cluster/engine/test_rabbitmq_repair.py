@@ -125,6 +125,31 @@ async def test_exchanges_and_bindings_are_repaired(
     assert recreated(first) == 0
 
 
+async def test_a_binding_that_rabbitmq_refuses_holds_up_no_other(
+    first: RabbitEngine,
+    operator: AbstractChannel,
+    vhost: Vhost,
+    monkeypatch: pytest.MonkeyPatch,
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    """RabbitMQ 4.3 refuses stored patterns with three or four `#`, which earlier ones accept."""
+    await fan_out(first, "a", "b", "c")
+    bind = first._declarations.bind
+
+    async def refuse_one(*bindings: Binding) -> None:
+        if any(each.queue == "b" for each in bindings):
+            raise PreconditionFailed("at most 2 are allowed")
+        await bind(*bindings)
+
+    monkeypatch.setattr(first._declarations, "bind", refuse_one)
+    for name in "a", "c":
+        await operator.queue_unbind(name, "e", "")
+    first._repair.check_soon()
+    paths = [f"bindings/{vhost.quoted}/e/e/q/{name}" for name in ("a", "c")]
+    await eventually(lambda: all(vhost.node.api("GET", path) for path in paths))
+    await eventually(lambda: "at most 2" in caplog.text)
+
+
 async def test_the_servers_own_queues_and_notices_are_repaired(
     first: RabbitEngine, second: RabbitEngine, operator: AbstractChannel
 ) -> None:

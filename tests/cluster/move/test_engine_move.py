@@ -421,8 +421,14 @@ async def test_a_killed_server_resumes_the_move(
 
 @pytest.mark.parametrize("back", [False, True])
 async def test_a_move_that_release_b1_began_resumes(
-    stopped: MovingServer, tmp_path: Path, tmp_path_factory: pytest.TempPathFactory, back: bool
+    stopped: MovingServer,
+    tmp_path: Path,
+    tmp_path_factory: pytest.TempPathFactory,
+    monkeypatch: pytest.MonkeyPatch,
+    back: bool,
 ) -> None:
+    # Today's clients fill the old server's queues, although they would normally refuse it.
+    monkeypatch.setattr("ciphermq.version.OLDEST_PEER", (2, 0))
     source = source_of(RELEASE_B1, tmp_path_factory)
     await move_with_kills(stopped, tmp_path, KILL_DELAYS[:1], back=back, source=source)
 

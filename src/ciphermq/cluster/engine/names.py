@@ -16,15 +16,13 @@ BUILT_IN: Final = frozenset({"amq.direct", "amq.fanout", "amq.topic"})
 RabbitMQ never deletes them.
 """
 
-# RabbitMQ itself accepts any UTF-8 in a name, but the AMQP library accepts only these characters. A
-# name with any other character must not get into the catalog, because a server of an earlier
-# release would then stop updating the message counts of all queues.
+# RabbitMQ itself accepts any UTF-8 in a name, but the AMQP library accepts only these characters.
 _FORBIDDEN: Final = re.compile(r"[^A-Za-z0-9 _.:@#,/+-]")
 _MAX_EXCHANGE_NAME: Final = 127
-_MAX_HASHES: Final = 4
-"""The most ``#`` wildcards in a topic binding's pattern. To match a routing key, RabbitMQ tries
-every way to divide the key's words among the wildcards, and that holds up the channel that all
-senders share. With four wildcards and a key of `_MAX_WORDS` words, there are a few thousand ways.
+_MAX_HASHES: Final = 2
+"""The most ``#`` wildcards in a new binding's topic pattern. RabbitMQ 4.3 refuses more, because
+each one multiplies the work of matching a routing key. With an earlier RabbitMQ, such a binding
+would work only until it had to be restored after an upgrade.
 """
 _MAX_WORDS: Final = 16
 _MAX_LISTED: Final = 120_000
@@ -55,7 +53,7 @@ def check_declaration(spec: QueueSpec | ExchangeSpec) -> None:
 
 
 def check_pattern(binding: Binding, exchange: ExchangeSpec) -> None:
-    """Raise `BadRequest` for a topic pattern that is so slow to match that it delays senders."""
+    """Raise `BadRequest` for a topic pattern with more wildcards than RabbitMQ allows."""
     hashes = binding.routing_key.split(".").count("#")
     if exchange.type is ExchangeType.TOPIC and hashes > _MAX_HASHES:
         raise BadRequest(

@@ -24,7 +24,7 @@ from ciphermq.cluster.engine.catalog_errors import available
 from ciphermq.cluster.engine.declarations import Declarations
 from ciphermq.cluster.engine.tasks import EngineTasks
 from ciphermq.cluster.engine.topology import ClusterTopology
-from ciphermq.errors import NotFound, Refused, Unavailable
+from ciphermq.errors import NotFound, PreconditionFailed, Refused, Unavailable
 from ciphermq.protocol.topology import Binding, ExchangeSpec, QueueSpec
 from ciphermq.server.broker import Broker
 
@@ -196,14 +196,17 @@ class TopologyRepair:
             await available(self._shared.locks.bindings(some, self._bind_locked))
 
     async def _bind_locked(self, bindings: list[Binding]) -> None:
-        with suppress(NotFound):
+        with suppress(NotFound, PreconditionFailed):
             await self._declarations.bind(*bindings)
             return
+        # One binding has failed, and must not hold up the others. So add them one by one.
         for binding in bindings:
-            # A queue or an exchange is missing from RabbitMQ, so add the bindings one by one and
-            # skip those that fail. They are added when the missing queue or exchange is repaired.
-            with suppress(NotFound):
+            try:
                 await self._declarations.bind(binding)
+            except NotFound:
+                pass  # the binding is added when its missing queue or exchange is repaired
+            except PreconditionFailed as error:  # such as a stored pattern with too many wildcards
+                self._report(f"binding {binding.routing_key!r} of queue {binding.queue!r}", error)
 
     # --- in the background --------------------------------------------------------------------
 
@@ -281,11 +284,13 @@ class TopologyRepair:
             except Unavailable:
                 return
             except Refused as error:
-                if what not in self._failures:
-                    self._failures.add(what)
-                    _log.error(
-                        "RabbitMQ's topology can't be repaired", what=what, reason=str(error)
-                    )
+                self._report(what, error)
             else:
                 self._failures.discard(what)
                 self._earlier_failures.discard(what)
+
+    def _report(self, what: str, error: Refused) -> None:
+        """Log that RabbitMQ has refused the repair of `what`, once in each periodic check."""
+        if what not in self._failures:
+            self._failures.add(what)
+            _log.error("RabbitMQ's topology can't be repaired", what=what, reason=str(error))
