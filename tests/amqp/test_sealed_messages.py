@@ -71,7 +71,7 @@ def test_a_required_signature_must_be_present_and_valid(company: Company) -> Non
 
 def test_every_changed_byte_is_noticed(company: Company) -> None:
     body = company.sealer().seal(b"2 chairs").body
-    opener = company.opener(required=True)
+    opener = company.opener()
     opener.open(body)
     for at in [*range(0, len(body), 37), *range(len(body) - 60, len(body))]:
         changed = bytearray(body)
@@ -104,9 +104,11 @@ def test_unauthorised_senders_and_receivers_are_refused(company: Company) -> Non
     with pytest.raises(UnknownReceiver, match="nobody"):
         company.sealer(to="nobody").seal(b"1")
     with pytest.raises(NotSealed):
-        company.opener(required=True).open(b"1 chair")
+        company.opener().open(b"1 chair")
     forged = {"headers": {"x-ciphermq-sender": "shop", "a": 1}}
-    assert company.opener().open(b"1 chair", forged).properties == {"headers": {"a": 1}}
+    assert company.opener(required=False).open(b"1 chair", forged).properties == {
+        "headers": {"a": 1}
+    }
 
 
 def test_a_receiver_cannot_put_messages_under_a_key_batch_of_its_own(company: Company) -> None:

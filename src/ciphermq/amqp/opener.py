@@ -19,7 +19,6 @@ from ciphermq._common import limits
 from ciphermq._common.clock import now_ms
 from ciphermq._common.local_variables import holds_secrets
 from ciphermq._common.quantities import Seconds, to_seconds
-from ciphermq._common.telemetry import get_logger
 from ciphermq.amqp import format as amqp_format
 from ciphermq.amqp import property_list
 from ciphermq.amqp.directory import Directory, open_directory
@@ -68,13 +67,6 @@ so that one message of a sender with a wrong clock can't hold up a queue for lon
 _SKEW_MS: Final = limits.CLOCK_SKEW * 1000
 _SPAN_MS: Final = AMQP_KEY_SPAN * 1000
 _MAX_AHEAD_MS: Final = AMQP_MAX_AHEAD * 1000
-_MAX_WARNED: Final = 64
-"""The most warnings that an opener logs about messages that were addressed to other queues.
-
-There is one warning for each such queue, and a dead-letter queue can serve many queues.
-"""
-
-_log = get_logger("amqp")
 
 
 class ReceivedAmqp(NamedTuple):
@@ -171,10 +163,11 @@ class AmqpOpener:
         keys: Where key records come from: a directory, an `https://` or `http://` address, or a
             broker's URL.
         vhost: The virtual host that the messages were published in.
-        required: Refuse messages that are not sealed.
+        required: Refuse messages that are not sealed. With False, RabbitMQ can forge messages.
         signed: Refuse sealed messages without a signature of their own.
-        unchanged: Refuse messages that RabbitMQ reports with a different exchange or routing key
-            from the sealed one, and messages that were sent directly to a queue other than `queue`.
+        unchanged: By default, messages that were sent directly to a queue other than `queue` are
+            refused. False accepts them, as a queue for dead letters must. True also refuses
+            messages that RabbitMQ reports with another exchange or routing key than the sealed one.
         max_age: Refuse older messages. None accepts any age.
         queue: The queue that the messages come from. Without it, RabbitMQ could deliver a message
             that was sealed under the same rule for another queue, and the opener wouldn't notice.
@@ -193,9 +186,9 @@ class AmqpOpener:
         senders: str | Iterable[str],
         keys: str | Path | Directory,
         vhost: str = "/",
-        required: bool = False,
+        required: bool = True,
         signed: bool = False,
-        unchanged: bool = False,
+        unchanged: bool | None = None,
         max_age: Seconds | None = AMQP_MAX_AGE,
         queue: str | None = None,
         other_vhosts: str | Iterable[str] = (),
@@ -206,8 +199,6 @@ class AmqpOpener:
         self._vhosts = frozenset((vhost, *others))
         self._queue = queue
         self._direct_route = None if queue is None else b"\0" + _route_part(queue)
-        self._warned: set[bytes] = set()
-        self._warned_plain = False
         self._required = required
         self._signed = signed
         self._unchanged = unchanged
@@ -304,13 +295,9 @@ class AmqpOpener:
         Returns the encoded properties to deliver. Raises `NotSealed`.
         """
         if self._required:
-            raise NotSealed("the message is not sealed, and the rule of this queue requires it")
-        if not self._warned_plain:
-            self._warned_plain = True
-            _log.warning(
-                "a message that is not sealed was accepted: RabbitMQ may have forged it",
-                queue=self._queue,
-                remedy="require sealed messages",
+            raise NotSealed(
+                "the message is not sealed: seal it at its publisher, or accept plain messages "
+                "with required=False, which is OPTIONAL in SEAL CONSUME"
             )
         return property_list.plain(outer)
 
@@ -439,30 +426,24 @@ class AmqpOpener:
     def check_queue(self, route: bytes, properties: bytes) -> None:
         """Internal: detect a message that its sender addressed directly to a different queue.
 
-        Such a message raises `MessageMoved` if the option `unchanged` is set, and otherwise causes
-        one warning. `route` holds the exchange and routing key that the sender sealed. It is
-        compared with this opener's own queue, because a malicious RabbitMQ could deliver the
-        message to the wrong queue and still report the right route. `properties` are the sealed
-        properties, and must be valid.
+        Such a message raises `MessageMoved`, unless `unchanged` is false. `route` holds the
+        exchange and routing key that the sender sealed. It is compared with this opener's own
+        queue, because a malicious RabbitMQ could deliver the message to the wrong queue and still
+        report the right route. `properties` are the sealed properties, and must be valid.
         """
         queue = self._queue
-        if queue is None or route[0] or route == self._direct_route or route in self._warned:
+        if queue is None or route[0] or route == self._direct_route or self._unchanged is False:
             return
         _, addressee = amqp_format.split_route(route)
+        if not addressee and not self._unchanged:
+            return  # the sender has named no queue
         # If RabbitMQ has generated the queue names, compare only their fixed prefixes.
         if amqp_format.without_chosen_part(addressee) == amqp_format.without_chosen_part(queue):
             return
-        if property_list.copied_to(properties, queue.encode()):
-            return
-        if self._unchanged:
-            raise MessageMoved(f"the message was sent to the queue {addressee!r}, not to {queue!r}")
-        if len(self._warned) < _MAX_WARNED:
-            self._warned.add(route)
-            _log.warning(
-                "a message that was sent to another queue was accepted",
-                queue=queue,
-                sent_to=addressee,
-                remedy="require unchanged routes, unless this queue is for dead letters",
+        if not property_list.copied_to(properties, queue.encode()):
+            raise MessageMoved(
+                f"the message was sent to the queue {addressee!r}, not to {queue!r}. A queue for "
+                "dead letters or retries needs unchanged=False, which is REROUTED in SEAL CONSUME"
             )
 
     def _rerouted_headers(self, route: bytes, reported: bytes) -> bytes:

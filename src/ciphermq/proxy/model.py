@@ -139,7 +139,8 @@ class TlsSettings(_Setting, frozen=True, kw_only=True):
     """TLS settings towards clients (ingress) or brokers (egress). An empty path means unset.
 
     The commands KEY_FILE and RSA_KEY_FILE both set `key_file`. `certificates` (ingress only) are
-    chosen by the server name that the client asks for.
+    chosen by the server name that the client asks for. Without `verify`, brokers' certificates are
+    verified, and clients' are not.
     """
 
     key_file: str = ""
@@ -193,9 +194,8 @@ class PublishRule(_Setting, frozen=True, kw_only=True):
     """A rule that says who can decrypt the messages published to an exchange and routing key.
 
     `exchange` may contain ``*`` for any characters, and is empty for the default exchange.
-    `routing_key` is a pattern as in a topic exchange. If there are no `receivers`, messages are
-    sent unencrypted. `plain` confirms that this is intended, and the setting `strict` requires that
-    confirmation. With `signed`, each message has its own signature.
+    `routing_key` is a pattern as in a topic exchange. A rule has either `receivers`, or `plain`
+    to send its messages unencrypted. With `signed`, each message has its own signature.
     """
 
     name: str
@@ -211,25 +211,29 @@ class ConsumeRule(_Setting, frozen=True, kw_only=True):
     """A rule that says which sealed messages a queue's consumers accept: only those that one of the
     `senders` has sealed under one of the publish `rules`.
 
-    `queue` may have ``*`` for any characters. `required` refuses messages that are not sealed.
-    `signed` refuses sealed messages without their own signature. `unchanged` refuses messages that
-    came by another route or were sent directly to another queue. `max_age` refuses messages older
-    than that many seconds; 0 means no limit. `refused` names the queue that gets the refused
-    messages; for a queue ``orders``, the default is ``orders.refused``. `other_vhosts` lists
-    further virtual hosts whose messages are accepted, because a shovel or federation brings them
-    here.
+    `queue` may have ``*`` for any characters. Messages that are not sealed are refused, unless
+    `required` is false. Messages that were sent directly to another queue are refused, unless
+    `unchanged` is false; if it is true, so are all that came by another route. `signed` refuses
+    sealed messages without their own signature. `max_age` refuses messages older than that many
+    seconds; 0 means no limit. `refused` names the queue that gets the refused messages; for a queue
+    ``orders``, the default is ``orders.refused``. `other_vhosts` lists further virtual hosts whose
+    messages are accepted, because a shovel or federation brings them here.
     """
 
     vhost: str
     queue: str
     rules: tuple[str, ...]
     senders: tuple[str, ...]
-    required: bool = False
+    required: bool | None = None
     signed: bool = False
-    unchanged: bool = False
+    unchanged: bool | None = None
     max_age: Annotated[int, msgspec.Meta(ge=0)] = AMQP_MAX_AGE
     refused: str = ""
     other_vhosts: tuple[str, ...] = ()
+
+    @property
+    def requires_seals(self) -> bool:
+        return self.required is not False
 
 
 class SealingSettings(_Setting, frozen=True, kw_only=True):
@@ -237,11 +241,12 @@ class SealingSettings(_Setting, frozen=True, kw_only=True):
     identity; `keys` is where key records come from: a folder, a web address or a broker's URL.
     Relative paths start at the proxy's working directory.
 
-    `strict` refuses sessions in virtual hosts without rules, and consumers of queues without a
-    rule. The virtual hosts listed in `only` refuse each publish that matches no rule, so without
-    rules they refuse them all. `clients` names, by virtual host, the certificates that may connect
-    from other machines. `open_headers` names the headers that are also sent unencrypted, for
-    exchanges that route by them.
+    A proxy with an identity refuses sessions in virtual hosts without rules, and consumers of
+    queues without a rule, unless `strict` is false. If it is true, so does a proxy without an
+    identity. The virtual hosts listed in `only` refuse each publish that matches no rule, so
+    without rules they refuse them all. `clients` names, by virtual host, the certificates that may
+    connect from other machines. `open_headers` names the headers that are also sent unencrypted,
+    for exchanges that route by them.
     """
 
     identity: str = ""
@@ -252,7 +257,12 @@ class SealingSettings(_Setting, frozen=True, kw_only=True):
     only: tuple[str, ...] = ()
     clients: Mapping[str, tuple[str, ...]] = {}
     open_headers: tuple[str, ...] = ()
-    strict: bool = False
+    strict: bool | None = None
+
+    @property
+    def is_strict(self) -> bool:
+        """Whether nothing passes without a rule."""
+        return bool(self.identity) if self.strict is None else self.strict
 
     def of(self, vhost: str) -> SealingSettings:
         """Return the settings that concern one virtual host."""
@@ -262,6 +272,7 @@ class SealingSettings(_Setting, frozen=True, kw_only=True):
             consume=tuple(rule for rule in self.consume if rule.vhost == vhost),
             only=tuple(name for name in self.only if name == vhost),
             clients={vhost: self.clients[vhost]} if vhost in self.clients else {},
+            strict=self.is_strict,
         )
 
     def by_vhost(self) -> dict[str, SealingSettings]:
@@ -296,7 +307,7 @@ class SealingSettings(_Setting, frozen=True, kw_only=True):
         that is older than its vhost's first rule would continue in plaintext.
         """
         old, new = before.by_vhost(), self.by_vhost()
-        sealed, tightened = old.keys() | new.keys(), self.strict and not before.strict
+        sealed, tightened = old.keys() | new.keys(), self.is_strict and not before.is_strict
         return {
             vhost
             for vhost in set(vhosts)

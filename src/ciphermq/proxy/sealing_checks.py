@@ -21,12 +21,16 @@ from ciphermq._common.patterns import matches, matches_topic
 from ciphermq.errors import ProxyError
 from ciphermq.proxy.model import ConsumeRule, PublishRule, SealingSettings
 
-_OPTIONS: Final = frozenset({"REQUIRED", "SIGNED", "UNCHANGED", "AGE", "REFUSED", "FROM"})
+_OPTIONS: Final = frozenset(
+    {"REQUIRED", "OPTIONAL", "SIGNED", "UNCHANGED", "REROUTED", "AGE", "REFUSED", "FROM"}
+)
 """The option keywords of SEAL CONSUME.
 
 If the user leaves out an argument such as the senders, the next keyword is parsed as that argument,
 and its option silently has no effect. So these words are refused as names.
 """
+_ROUTE_CHECKS: Final = (False, None, True)
+"""The values of a consume rule's `unchanged`, from the most lenient to the strictest."""
 _DEFAULT_EXCHANGE: Final = frozenset({"amq.default", "(AMQP default)"})
 """The default exchange's name in RabbitMQ's permissions and on its management page."""
 _QUOTED: Final = re.compile("[\"'\u2018\u201c].*[\"'\u2019\u201d]")
@@ -41,7 +45,7 @@ def check_settings(settings: SealingSettings, mapped: Collection[str]) -> None:
         check_vhost(vhost, mapped)
     publish: dict[str, list[PublishRule]] = defaultdict(list)
     for rule in settings.publish:
-        check_publish_rule(rule, strict=settings.strict)
+        check_publish_rule(rule, strict=settings.is_strict)
         publish[rule.vhost].append(rule)
     for rules in publish.values():
         check_order(rules)
@@ -180,9 +184,9 @@ def _as_private(first: PublishRule, second: PublishRule) -> bool:
 def _as_strict(first: ConsumeRule, second: ConsumeRule) -> bool:
     """Return whether the rule `first` refuses every message that `second` refuses."""
     return (
-        first.required >= second.required
+        first.requires_seals >= second.requires_seals
         and first.signed >= second.signed
-        and first.unchanged >= second.unchanged
+        and _ROUTE_CHECKS.index(first.unchanged) >= _ROUTE_CHECKS.index(second.unchanged)
         and (first.max_age or math.inf) <= (second.max_age or math.inf)
         and set(first.rules) <= set(second.rules)
         and set(first.senders) <= set(second.senders)

@@ -60,7 +60,7 @@ _CONSUME_RULES = [
         ("s", {"required": True, "signed": True}),
         ("u", {"required": True, "unchanged": True}),
         ("amq.*", {"required": True}),
-        ("m", {}),
+        ("m", {"required": False, "unchanged": False}),
     )
 ]
 _CHOSEN_TAG = re.compile(rb"ciphermq-[\w-]{22}")

@@ -74,6 +74,7 @@ class ProxiedNode:
         self._proxy = proxy
         app, keys = make_deployment(home, clients=["app"]).identity("app"), home / "keys"
         export_records(Identity.load(app), keys)
+        proxy("SEAL", "STRICT", "OFF")
         proxy("SEAL", "IDENTITY", str(app), str(keys))
         self._node = node
         proxy("TLS", "EGRESS", "CA_CERT_FILE", node.ca_file)

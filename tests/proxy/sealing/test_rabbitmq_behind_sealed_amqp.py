@@ -6,7 +6,6 @@ sealing layer."""
 from __future__ import annotations
 
 import asyncio
-import logging
 import re
 from pathlib import Path
 from types import SimpleNamespace
@@ -231,22 +230,20 @@ def test_it_cant_move_it_to_a_queue_of_another_rule_or_virtual_host(company: Com
 
 
 def test_it_cant_move_a_message_that_was_sent_directly_to_one_queue_into_another(
-    company: Company, caplog: pytest.LogCaptureFixture
+    company: Company,
 ) -> None:
     """It reports the sealed route, so that only the queue differs."""
     sealer, route = company.sealer(), ("", "billing.charges")
     moved = deliver(sealer.seal(b"1", routing_key=route[1]).body, route=route)
-    assert body_of(consumer(company, route[1], unchanged=True).broker(moved)) == b"1"
+    assert body_of(consumer(company, route[1]).broker(moved)) == b"1"
 
-    refunds = consumer(company, "billing.refunds", unchanged=True)
+    refunds = consumer(company, "billing.refunds")
     copy = sealer.seal(b"2", {"headers": {"BCC": ["billing.refunds"]}}, routing_key=route[1]).body
     assert body_of(refunds.broker(deliver(copy, route=route) * 3 + moved)) == b"222"
     assert refusal(refunds) == errors.MessageMoved.code
 
-    caplog.clear()
-    with caplog.at_level(logging.WARNING):
-        assert body_of(consumer(company, "billing.refunds").broker(moved * 4)) == b"1111"
-    assert ["sent_to=billing.charges" in line for line in caplog.messages] == [True]
+    dead_letters = consumer(company, "billing.refunds", unchanged=False)
+    assert body_of(dead_letters.broker(moved * 4)) == b"1111"
 
 
 def test_it_cant_return_a_message_that_was_not_published(company: Company) -> None:
@@ -262,7 +259,7 @@ def test_it_cant_return_a_message_that_was_not_published(company: Company) -> No
 # --- adding ---------------------------------------------------------------------------------------
 
 
-def test_it_cant_add_a_message_where_the_rule_is_required(company: Company) -> None:
+def test_it_cant_add_a_message_where_the_rule_is_not_optional(company: Company) -> None:
     get_ok = frames.method(1, frames.GET_OK, bytes(9) + text("") + text("billing") + bytes(4))
     content = FORGED[8 + int.from_bytes(FORGED[3:7]) :]
     long = frames.header(99, property_list.encode({"headers": {"a": "z" * 200_000}}), 1)
@@ -337,7 +334,7 @@ def test_it_cant_choose_a_consume_rule_by_the_name_that_it_gives_a_queue(company
 
 @pytest.mark.parametrize("queue", ["billing", "free"])
 def test_it_cant_name_a_sender_for_it(company: Company, queue: str) -> None:
-    """A plain message, where the rule is not REQUIRED or there is none."""
+    """A plain message, where the rule is OPTIONAL or there is none."""
     names = ("x-ciphermq-sender", "X-CipherMQ-Sender", "x-ciphermq-id", "kept")
     outer = property_list.encode({"headers": dict.fromkeys(names, "shop")})
     got = consumer(company, queue, required=False).broker(deliver(b"plain", outer))

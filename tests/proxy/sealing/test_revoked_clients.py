@@ -178,6 +178,7 @@ async def test_a_new_crl_ends_the_open_sessions_of_the_revoked_certificate_only(
     async with Broker() as broker:
         with Proxy(workers=2) as proxy:
             port = start_sealing(proxy, broker, company)
+            proxy("SEAL", "STRICT", "OFF")
             clients = [
                 await connect(port, vhost, ssl=context)
                 for context in contexts.values()

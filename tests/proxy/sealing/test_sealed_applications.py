@@ -12,7 +12,7 @@ import pytest
 from pamqp.body import ContentBody
 from pamqp.commands import Basic, Channel, Connection
 from pamqp.header import ContentHeader
-from pika.exceptions import ChannelClosedByBroker
+from pika.exceptions import ChannelClosedByBroker, ProbableAccessDeniedError
 
 from ciphermq.amqp import property_list
 from ciphermq.testing.processes import free_port
@@ -61,7 +61,7 @@ def test_an_order_is_unreadable_in_rabbitmq(shop, vhost: Vhost) -> None:
 def test_what_has_no_rule_is_not_sent(shop, vhost: Vhost) -> None:
     proxy = shop.proxies["shop"]
     proxy("SEAL", "PUBLISH", f"n {vhost.name}", vhost.name, "", "billing.*", "TO", "nobody")
-    proxy("SEAL", "PUBLISH", f"p {vhost.name}", vhost.name, "", "plain")
+    proxy("SEAL", "PUBLISH", f"p {vhost.name}", vhost.name, "", "plain", "PLAIN")
     with shop.channel("shop", vhost.name) as channel:
         channel.queue_declare("plain")
         channel.basic_publish("", "plain", b"in the clear")
@@ -74,7 +74,7 @@ def test_what_has_no_rule_is_not_sent(shop, vhost: Vhost) -> None:
             channel.confirm_delivery()
             channel.basic_publish("", "billing.1", b"secret")
         assert refused.value.reply_code == 406
-        channel = channel.connection.channel()
+    with shop.channel(None, vhost.name) as channel:
         assert channel.basic_get("plain")[2] == b"in the clear"
 
 
@@ -121,9 +121,8 @@ def test_no_rule_hides_another_and_none_is_no_permission(shop, vhost: Vhost) -> 
         with pytest.raises(ChannelClosedByBroker, match="SEAL PUBLISH"):
             channel.basic_publish("", "one", b"secret")
     proxy("SEAL", "STOP", name)
-    with shop.channel("shop", name) as channel:
-        channel.queue_declare("one")
-        channel.basic_publish("", "one", b"in the clear")
+    with pytest.raises(ProbableAccessDeniedError), shop.channel("shop", name):
+        pass
 
 
 def test_refused_messages_are_put_aside(shop, vhost: Vhost) -> None:

@@ -142,9 +142,10 @@ def test_only_a_strict_proxy_without_an_identity_is_unready(tmp_path):
 
     with Proxy("--config", str(config), "--metrics", str(port)) as proxy:
         proxy.listen()
+        assert (status(), status("live")) == (503, 200)
+        proxy("SEAL", "STRICT", "OFF")
         assert status() == 200
         proxy("SEAL", "STRICT", "ON")
-        assert (status(), status("live")) == (503, 200)
         shutil.copytree(company.deployment.identity("billing"), tmp_path / "missing")
         proxy("SEAL", "CONSUME", "/", "orders", "orders", "shop")
         until(lambda: status() == 200, "a proxy with a loaded identity is not ready")

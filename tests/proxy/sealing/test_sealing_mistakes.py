@@ -4,8 +4,6 @@ silence."""
 from __future__ import annotations
 
 import asyncio
-import logging
-import re
 import subprocess
 import sys
 from collections.abc import AsyncIterator
@@ -35,7 +33,6 @@ from support.rabbit.sealed_session import (
     refusal,
     text,
 )
-from support.waiting import until_async
 
 
 @pytest.fixture(scope="module")
@@ -117,15 +114,18 @@ async def test_a_refused_first_rule_closes_its_virtual_host(
     assert not control.configuration.sealing.vhosts
 
 
-async def test_a_lenient_consume_rule_hides_no_strict_one(control: RecordingProxy) -> None:
-    await say(control, "SEAL CONSUME / * r shop", "SEAL CONSUME / orders r shop REQUIRED")
+@pytest.mark.parametrize(("word", "key"), [("OPTIONAL", "required"), ("REROUTED", "unchanged")])
+async def test_a_lenient_consume_rule_hides_no_strict_one(
+    control: RecordingProxy, word: str, key: str
+) -> None:
+    await say(control, f"SEAL CONSUME / * r shop {word}", "SEAL CONSUME / orders r shop")
     strict, lenient = control.configuration.sealing.consume
     assert (strict.queue, lenient.queue) == ("orders", "*")
     with pytest.raises(ConfigError):
         load(consume=(lenient, strict))
     with pytest.raises(ConfigError):
-        load(consume=(replace(strict, required=False), strict))
-    load(consume=(replace(lenient, required=True), strict))
+        load(consume=(replace(strict, **{key: False}), strict))
+    load(consume=(replace(lenient, **{key: None}), strict))
 
 
 @pytest.mark.parametrize(
@@ -143,34 +143,31 @@ async def test_a_lenient_consume_rule_hides_no_strict_one(control: RecordingProx
 async def test_a_plain_publish_rule_hides_no_sealing_one(
     control: RecordingProxy, first: str, second: str, hidden: bool
 ) -> None:
-    plain = replace(ORDERS, name="plain", routing_key=first, receivers=())
+    plain = replace(ORDERS, name="plain", routing_key=first, receivers=(), plain=True)
     rules = plain, replace(ORDERS, routing_key=second)
     await say(control, f"SEAL PUBLISH orders / * {second} TO billing,shop")
     if hidden:
         with pytest.raises(ProxyError):
-            await say(control, f"SEAL PUBLISH plain / * {first} BEFORE orders")
+            await say(control, f"SEAL PUBLISH plain / * {first} PLAIN BEFORE orders")
         with pytest.raises(ConfigError):
             load(publish=rules)
     else:
-        await say(control, f"SEAL PUBLISH plain / * {first} BEFORE orders")
+        await say(control, f"SEAL PUBLISH plain / * {first} PLAIN BEFORE orders")
         assert control.configuration.sealing.publish == load(publish=rules).sealing.publish
 
 
 @pytest.mark.parametrize("command", ["SEAL HEADER {} region", "SEAL CLIENT {} / app"])
-async def test_a_mistyped_deletion_is_a_warning_or_in_strict_mode_an_error(
-    control: RecordingProxy, command: str, caplog: pytest.LogCaptureFixture
-) -> None:
-    await say(control, command.format("ADD"), command.format("DELETE") + "x")
-    assert [record.levelno for record in caplog.records] == [logging.WARNING]
+async def test_a_mistyped_deletion_is_an_error(control: RecordingProxy, command: str) -> None:
+    await say(control, command.format("ADD"))
     with pytest.raises(ProxyError):
-        await say(control, "SEAL STRICT ON", command.format("DELETE") + "x")
+        await say(control, command.format("DELETE") + "x")
     await say(control, command.format("DELETE"))
 
 
-async def test_a_strict_proxy_sends_plaintext_only_where_a_rule_says_so(
+async def test_a_proxy_sends_plaintext_only_where_a_rule_says_so(
     control: RecordingProxy, company: Company
 ) -> None:
-    await say(control, "SEAL STRICT ON", "SEAL PUBLISH logs / logs # PLAIN")
+    await say(control, "SEAL PUBLISH logs / logs # PLAIN")
     assert "PUBLISH logs / logs # PLAIN" in await say(control, "SEAL PRINT")
     saved = config.dumps(control.configuration)
     assert config.loads(saved) == control.configuration
@@ -186,15 +183,19 @@ async def test_a_strict_proxy_sends_plaintext_only_where_a_rule_says_so(
 
 
 async def test_new_settings_are_printed_and_saved(control: RecordingProxy) -> None:
-    await say(control, "SEAL STRICT ON", "SEAL CONSUME / q r shop AGE 1h FROM paris,rome")
+    await say(
+        control,
+        "SEAL STRICT OFF",
+        "SEAL CONSUME / q r shop OPTIONAL REROUTED AGE 1h FROM paris,rome",
+    )
     assert config.loads(config.dumps(control.configuration)) == control.configuration
     assert config.loads(config.dumps(control.configuration).replace("3600", '"1h"')) == (
         control.configuration
     )
     assert (await say(control, "SEAL PRINT")).splitlines() == [
-        "STRICT ON",
+        "STRICT OFF",
         "IDENTITY shop keys",
-        "CONSUME / q r shop AGE 3600 FROM paris,rome",
+        "CONSUME / q r shop OPTIONAL REROUTED AGE 3600 FROM paris,rome",
     ]
     with pytest.raises(ProxyError):  # it must not be rounded to 0, which is any age
         await say(control, "SEAL CONSUME / q r shop AGE 500ms")
@@ -210,12 +211,7 @@ def test_two_rules_with_one_name_keep_their_receivers(company: Company) -> None:
     assert company.opener().open(body_of(shop.client(publish(key="eu")))).body == b"1 chair"
 
 
-def test_a_queue_without_a_rule_is_logged_or_in_strict_mode_refused(
-    company: Company, caplog: pytest.LogCaptureFixture
-) -> None:
-    billing = Session(company, "billing")
-    billing.consume("biling")
-    assert ["queue=biling" in line for line in caplog.messages] == [True]
+def test_a_queue_without_a_rule_is_refused(company: Company) -> None:
     for method in (frames.CONSUME, frames.GET):
         billing = Session(company, "billing", strict=True)
         assert method not in billing.client(
@@ -224,15 +220,11 @@ def test_a_queue_without_a_rule_is_logged_or_in_strict_mode_refused(
         assert reason(billing.to_client()).startswith("403 ")
 
 
-def test_plaintext_without_required_is_logged_or_in_strict_mode_refused(
-    company: Company, caplog: pytest.LogCaptureFixture
-) -> None:
-    rules = [replace(BILLING, required=False, signed=True)]
-    billing = Session(company, "billing", consume=rules)
+def test_plaintext_is_refused_unless_the_rule_is_optional(company: Company) -> None:
+    billing = Session(company, "billing", consume=[replace(BILLING, required=False)])
     billing.consume("billing")
     assert body_of(billing.broker(deliver(b"1") * 2)) == b"11"
-    assert ["queue=billing" in line for line in caplog.messages] == [True]
-    billing = Session(company, "billing", consume=rules, strict=True)
+    billing = Session(company, "billing", consume=[replace(BILLING, required=None)])
     billing.consume("billing")
     assert billing.broker(deliver(b"1")) == b""
     assert refusal(billing) == NotSealed.code
@@ -278,26 +270,22 @@ async def test_a_set_up_with_a_missing_identity_fails_closed(
 
 
 @pytest.mark.extended
-async def test_unsealed_sessions_are_logged_or_refused(
+async def test_an_identity_ends_and_refuses_the_sessions_without_rules(
     running: tuple[Proxy, int], company: Company
 ) -> None:
     proxy, port = running
-    proxy("SEAL", "IDENTITY", str(company.deployment.identity("shop")), str(company.keys))
-    proxy("SEAL", "PUBLISH", "all", "shpo", "*", "#", "TO", "billing")
     clients = [await connect(port, vhost) for vhost in ("shop", "shop", "last")]
-
-    def warned() -> list[str]:
-        return re.findall(r"WARN \[(\w+)\].*is not sealed", proxy.output)
-
-    await until_async(lambda: "last" in warned())
-    assert warned() == ["shop", "last"]
-
-    proxy("SEAL", "STRICT", "ON")
+    proxy("SEAL", "IDENTITY", str(company.deployment.identity("shop")), str(company.keys))
     assert [(await client.closed()).reply for client in clients] == [320] * 3
+
+    proxy("SEAL", "PUBLISH", "all", "shpo", "*", "#", "TO", "billing")
     with pytest.raises(Closed) as refused:
         await connect(port, "shop")
     assert refused.value.reply == 403
     await (await connect(port, "shpo")).close()
+
+    proxy("SEAL", "STRICT", "OFF")
+    assert await (await connect(port, "shop")).echoed()
 
 
 @pytest.mark.extended

@@ -95,7 +95,7 @@ def test_a_sealed_order_arrives_through_both_brokers(shop, vhost: Vhost, tmp_pat
         receive = RECEIVER.replace('keys="keys"', f"keys={str(shop.keys)!r}")
         # The page's virtual host is "/", and its rule is called "orders".
         receive = receive.replace('rules="orders"', f'rules="orders {vhost.name}"')
-        receive = receive.replace("required=True", f"vhost={vhost.name!r}, required=True")
+        receive = receive.replace('senders="shop"', f'senders="shop", vhost={vhost.name!r}')
         assert _run(receive, tmp_path, environment) == "shop sends 2 chairs\n"
 
 

@@ -132,7 +132,7 @@ async def test_a_slow_reader_under_tls_costs_one_buffer(
     certificates: Certificates, slow: str
 ) -> None:
     """OpenSSL requires that a write that it refused is retried with exactly the same data."""
-    async with Rig(ingress=settings(certificates)) as rig:
+    async with Rig(ingress=settings(certificates), egress=TlsSettings(verify=("none",))) as rig:
         broker = await rig.broker(context=server_context(certificates))
         client = await rig.client(client_context(certificates))
         client.send(ALL)
@@ -308,7 +308,7 @@ async def test_a_backend_whose_certificate_is_wrong_is_passed_over(
     certificates: Certificates, tmp_path: Path
 ) -> None:
     other_ca = Certificates(tmp_path)
-    egress = TlsSettings(ca_file=str(certificates.authority.path / "ca.crt"), verify=("peer",))
+    egress = TlsSettings(ca_file=str(certificates.authority.path / "ca.crt"))
     async with Rig(egress=egress) as rig:
         await rig.broker(name="untrusted", context=server_context(other_ca))
         good = await rig.broker(name="good", context=server_context(certificates))
@@ -320,6 +320,14 @@ async def test_a_backend_whose_certificate_is_wrong_is_passed_over(
         assert name == "untrusted"
         assert isinstance(error, TlsFailed)
         assert "CERTIFICATE_VERIFY_FAILED" in str(error)
+        assert "CA_CERT_FILE" in str(error)
+
+
+@pytest.mark.parametrize("verify", [(), ("peer",), ("none", "peer"), ("none",)])
+def test_only_verify_mode_none_leaves_a_backend_unchecked(verify: tuple) -> None:
+    context = TlsContexts(Configuration(egress=TlsSettings(verify=verify))).for_brokers
+    is_checked = verify != ("none",)
+    assert context.check_hostname == (context.verify_mode == ssl.CERT_REQUIRED) == is_checked
 
 
 async def test_a_backend_that_never_answers_our_tls_is_passed_over(

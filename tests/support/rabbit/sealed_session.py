@@ -21,9 +21,7 @@ ORDERS = PublishRule(
     name="orders", vhost="/", exchange="*", routing_key="#", receivers=("billing", "shop")
 )
 OPEN = PublishRule(name="free", vhost="/", exchange="free", routing_key="#")
-BILLING = ConsumeRule(
-    vhost="/", queue="billing*", rules=("orders",), senders=("shop",), required=True
-)
+BILLING = ConsumeRule(vhost="/", queue="billing*", rules=("orders",), senders=("shop",))
 
 
 def text(value: bytes | str) -> bytes:

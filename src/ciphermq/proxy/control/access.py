@@ -169,9 +169,10 @@ def _is_mismatched(settings: TlsSettings) -> bool:
 async def set_verify(proxy: ControlledProxy, call: ParsedCommand) -> None:
     """Set how the peer's certificate is verified.
 
-    NONE checks nothing. PEER checks a certificate if there is one; brokers always have one. With
-    FAIL_IF_NO_PEER_CERT clients must have one. CLIENT_ONCE has no effect, since there is no
-    renegotiation.
+    NONE checks nothing, and is the default for clients. PEER checks a certificate if there is one,
+    and is the default for brokers: without CA_CERT_FILE, the system's CAs are trusted. With
+    FAIL_IF_NO_PEER_CERT clients must have a certificate. CLIENT_ONCE has no effect, since there is
+    no renegotiation.
     """
     words: dict[str, VerifyMode] = {
         "NONE": "none",

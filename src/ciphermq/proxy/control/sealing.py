@@ -12,7 +12,6 @@ from msgspec import to_builtins
 
 from ciphermq._common import limits
 from ciphermq._common.escaping import printable
-from ciphermq._common.telemetry import get_logger
 from ciphermq.amqp.limits import AMQP_MAX_AGE
 from ciphermq.errors import CipherMQError, ProxyError
 from ciphermq.proxy import changes, sealing_checks
@@ -20,8 +19,6 @@ from ciphermq.proxy.control.parser import ParsedCommand
 from ciphermq.proxy.control.rules import CommandReply, ControlledProxy, rule
 from ciphermq.proxy.ctl import quote
 from ciphermq.proxy.model import ConsumeRule, PublishRule, SealingSettings
-
-_log = get_logger("proxy.sealing")
 
 
 @rule("SEAL IDENTITY directory keys")
@@ -54,9 +51,9 @@ def _absolute(place: str) -> str:
 async def set_strict(proxy: ControlledProxy, call: ParsedCommand) -> None:
     """Refuse sessions in virtual hosts without rules, and consumers of queues without one.
 
-    A mistyped name or a failed command then can't let messages through unencrypted. With STRICT,
-    SIGNED in a consume rule also implies REQUIRED. Without STRICT, a proxy that has an identity
-    forwards the sessions and messages that have no rule, and logs a warning.
+    A mistyped name or a failed command then can't let messages through unencrypted. ON is the
+    default once the proxy has an identity. With OFF, such sessions and consumers get their messages
+    unchanged and unchecked.
     """
     await proxy.change(changes.SetSealingStrict("ON" in call.keywords))
 
@@ -90,9 +87,8 @@ async def set_publish_rule(proxy: ControlledProxy, call: ParsedCommand) -> None:
 
     In `exchange`, `*` matches any characters, and `""` is the default exchange. In `routing_key`,
     `*` matches one word and `#` any number of words. The first matching rule applies, and BEFORE
-    puts this rule in front of another. A rule without TO has no receivers, and its messages are
-    sent unencrypted. After SEAL STRICT ON, such a rule must confirm this with PLAIN. In a virtual
-    host that has rules, a message that matches none is refused.
+    puts this rule in front of another. With PLAIN in place of TO, the messages are sent
+    unencrypted. In a virtual host that has rules, a message that matches none is refused.
     """
     new = PublishRule(
         name=call["rule"],
@@ -105,14 +101,12 @@ async def set_publish_rule(proxy: ControlledProxy, call: ParsedCommand) -> None:
     )
     change = changes.SetPublishRule(new, call.get("other") or "")
     async with _failing_closed(proxy, new.vhost):
-        sealing_checks.check_publish_rule(new, strict=_settings(proxy).strict)
+        sealing_checks.check_publish_rule(new, strict=_settings(proxy).is_strict)
         _check_receivers(new.receivers)
         rules = (change.apply(proxy.configuration).sealing or SealingSettings()).publish
         for later in rules[rules.index(new) + 1 :]:
             sealing_checks.check_order([new, later] if later.vhost == new.vhost else [])
         await proxy.change(change)
-    if not new.receivers and not new.plain:
-        _log.warning("a publish rule has no receivers, and seals nothing", rule=new.name)
 
 
 def _check_receivers(receivers: tuple[str, ...]) -> None:
@@ -128,8 +122,8 @@ def _check_receivers(receivers: tuple[str, ...]) -> None:
 
 
 @rule(
-    "SEAL CONSUME vhost queue rules senders [REQUIRED] [SIGNED] [UNCHANGED] [AGE age]"
-    " [REFUSED refused_queue] [FROM other_vhosts]"
+    "SEAL CONSUME vhost queue rules senders [REQUIRED|OPTIONAL] [SIGNED] [UNCHANGED|REROUTED]"
+    " [AGE age] [REFUSED refused_queue] [FROM other_vhosts]"
 )
 async def set_consume_rule(proxy: ControlledProxy, call: ParsedCommand) -> None:
     """Decrypt a queue's messages for its consumers, and say which messages the queue accepts.
@@ -137,12 +131,14 @@ async def set_consume_rule(proxy: ControlledProxy, call: ParsedCommand) -> None:
     A sealed message is accepted if it was sealed under one of the publish rules in `rules`, by one
     of the clients or groups in `senders`. Separate the names in each list with commas. In `queue`,
     `*` matches any characters. The first matching rule applies, so the proxy inserts a new rule
-    before any broader rule that would hide it. REQUIRED refuses messages that are not sealed.
-    SIGNED refuses sealed messages without a signature of their own. UNCHANGED refuses messages that
-    arrive by another exchange or routing key, or were sent directly to another queue. AGE refuses
-    messages that are older than `age`, and 0 allows any age. Refused messages go to
-    `refused_queue`, which by default is the queue's name followed by `.refused`. FROM also accepts
-    messages that a shovel or federation brings from the virtual hosts in `other_vhosts`.
+    before any broader rule that would hide it. Messages that are not sealed are refused, which
+    REQUIRED only spells out; OPTIONAL accepts them. SIGNED refuses sealed messages without a
+    signature of their own. Messages that were sent directly to another queue are refused; REROUTED
+    accepts them, as a queue for dead letters must. UNCHANGED also refuses messages that arrive by
+    another exchange or routing key. AGE refuses messages that are older than `age`, and 0 allows
+    any age. Refused messages go to `refused_queue`, which by default is the queue's name followed
+    by `.refused`. FROM also accepts messages that a shovel or federation brings from the virtual
+    hosts in `other_vhosts`.
     """
     age = call.get("age")
     new = ConsumeRule(
@@ -150,9 +146,9 @@ async def set_consume_rule(proxy: ControlledProxy, call: ParsedCommand) -> None:
         queue=call["queue"],
         rules=tuple(call["rules"]),
         senders=tuple(call["senders"]),
-        required="REQUIRED" in call.keywords,
+        required="OPTIONAL" not in call.keywords,
         signed="SIGNED" in call.keywords,
-        unchanged="UNCHANGED" in call.keywords,
+        unchanged=False if "REROUTED" in call.keywords else "UNCHANGED" in call.keywords or None,
         max_age=AMQP_MAX_AGE if age is None else age,
         refused=call.get("refused_queue") or "",
         other_vhosts=tuple(call.get("other_vhosts") or ()),
@@ -176,10 +172,10 @@ async def delete_consume_rule(proxy: ControlledProxy, call: ParsedCommand) -> No
 
 @rule("SEAL STOP vhost")
 async def stop_sealing(proxy: ControlledProxy, call: ParsedCommand) -> None:
-    """Delete a virtual host's rules, and send its messages as they are from now on.
+    """Delete a virtual host's rules, so that it is like one that has never had any.
 
-    Deleting the rules one by one doesn't have this effect: the proxy then refuses all publishes in
-    that virtual host.
+    After SEAL STRICT OFF, its messages then pass as they are. Deleting the rules one by one doesn't
+    have this effect: the proxy then refuses all publishes in that virtual host.
     """
     await proxy.change(changes.StopSealing(call["vhost"]))
 
@@ -194,7 +190,7 @@ async def set_client(proxy: ControlledProxy, call: ParsedCommand) -> None:
     """
     allowed = "ADD" in call.keywords
     if not allowed:
-        _check_listed(proxy, call["certificate"], _settings(proxy).clients.get(call["vhost"], ()))
+        _check_listed(call["certificate"], _settings(proxy).clients.get(call["vhost"], ()))
     await proxy.change(changes.SetSealingClient(call["vhost"], call["certificate"], allowed))
 
 
@@ -202,21 +198,17 @@ async def set_client(proxy: ControlledProxy, call: ParsedCommand) -> None:
 async def set_header(proxy: ControlledProxy, call: ParsedCommand) -> None:
     """Also send a header unencrypted, so that a headers exchange can route by it."""
     if "DELETE" in call.keywords:
-        _check_listed(proxy, call["header"], _settings(proxy).open_headers)
+        _check_listed(call["header"], _settings(proxy).open_headers)
     await proxy.change(changes.SetOpenHeader(call["header"], "ADD" in call.keywords))
 
 
-def _check_listed(proxy: ControlledProxy, name: str, listed: tuple[str, ...]) -> None:
-    """Report an attempt to delete a `name` that is not in `listed`.
+def _check_listed(name: str, listed: tuple[str, ...]) -> None:
+    """Raise `ProxyError` for an attempt to delete a `name` that is not in `listed`.
 
-    That is an error in strict mode, and otherwise a warning. It must not pass silently: the name is
-    probably mistyped, and then the permission that the operator meant to remove is still in force.
+    The name is probably mistyped, so the permission that was to be removed is still in force.
     """
-    if name in listed:
-        return
-    if _settings(proxy).strict:
+    if name not in listed:
         raise ProxyError(f"'{name}' was not added, so nothing is deleted: see SEAL PRINT.")
-    _log.warning("a name was not added, so nothing is deleted", name=name, remedy="SEAL PRINT")
 
 
 @rule("SEAL PRINT")
@@ -235,8 +227,8 @@ async def print_sealing(proxy: ControlledProxy, call: ParsedCommand) -> CommandR
 
 def _lines(settings: SealingSettings) -> Iterable[str]:
     """Yield the SEAL commands that would produce these settings."""
-    if settings.strict:
-        yield "STRICT ON"
+    if settings.strict is not None:
+        yield "STRICT ON" if settings.strict else "STRICT OFF"
     if settings.identity:
         yield f"IDENTITY {quote(settings.identity)} {quote(settings.keys)}"
     for one in settings.publish:
@@ -246,9 +238,11 @@ def _lines(settings: SealingSettings) -> Iterable[str]:
         yield f"PUBLISH {' '.join(map(quote, words))}{to}{marks}"
     for rule_ in settings.consume:
         words = [rule_.vhost, rule_.queue, ",".join(rule_.rules), ",".join(rule_.senders)]
-        options = [
-            name.upper() for name in ("required", "signed", "unchanged") if getattr(rule_, name)
-        ]
+        options = ["REQUIRED" if rule_.requires_seals else "OPTIONAL"]
+        if rule_.signed:
+            options.append("SIGNED")
+        if rule_.unchanged is not None:
+            options.append("UNCHANGED" if rule_.unchanged else "REROUTED")
         if rule_.max_age != AMQP_MAX_AGE:
             options.append(f"AGE {rule_.max_age}")
         if rule_.refused:

@@ -94,7 +94,6 @@ port = {port}
 address = "127.0.0.1"
 
 [sealing]
-strict = true
 identity = {json.dumps(str(self._identities[name]))}
 keys = {json.dumps(str(self._keys))}
 
@@ -110,7 +109,6 @@ vhost = "/"
 queue = "*"
 rules = ["tasks"]
 senders = ["shop", "worker"]
-required = true
 """
         )
         config.chmod(0o600)

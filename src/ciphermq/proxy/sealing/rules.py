@@ -46,9 +46,7 @@ def is_local_fault(error: CipherMQError) -> bool:
 class QueueRule:
     """A consume rule as applied to one queue: it decrypts and counts that queue's messages."""
 
-    def __init__(
-        self, rule: ConsumeRule, queue: str, directory: Directory, *, strict: bool
-    ) -> None:
+    def __init__(self, rule: ConsumeRule, queue: str, directory: Directory) -> None:
         self.vhost = rule.vhost
         self.queue = queue
         self.opener = AmqpOpener(
@@ -59,7 +57,7 @@ class QueueRule:
             vhost=rule.vhost,
             other_vhosts=rule.other_vhosts,
             queue=queue,
-            required=rule.required or (strict and rule.signed),
+            required=rule.requires_seals,
             signed=rule.signed,
             unchanged=rule.unchanged,
             max_age=rule.max_age or None,
@@ -136,13 +134,12 @@ class VhostRules:
         directory: Directory,
         open_headers: Iterable[str] = (),
         *,
-        strict: bool = False,
+        strict: bool = True,
     ) -> None:
         """Use these `publish` and `consume` rules, with the keys from `directory`.
 
         With `strict`, consumers of a queue without a rule are refused, and a publish rule may leave
-        messages unencrypted only if it is marked `plain`. A consume rule with `signed` then also
-        refuses messages that are not sealed.
+        messages unencrypted only if it is marked `plain`.
         """
         self.vhost = vhost
         self._strict = strict
@@ -227,23 +224,13 @@ class VhostRules:
         rule = next(
             (one for one in self._consume if one.queue == name or matches(one.queue, neutral)), None
         )
-        if rule is None:
-            if self._strict:
-                raise AccessRefused(
-                    f"no rule says what the queue {name!r} accepts (SEAL CONSUME adds one)"
-                )
-            if None not in self._queues.values():
-                _log.warning(
-                    "a queue without a rule is consumed: RabbitMQ can add messages to it",
-                    vhost=self.vhost,
-                    queue=name,
-                    remedy="SEAL CONSUME; SEAL STRICT ON refuses such consumers",
-                )
+        if rule is None and self._strict:
+            raise AccessRefused(
+                f"no rule says what the queue {name!r} accepts (SEAL CONSUME adds one)"
+            )
         if len(self._queues) >= MAX_PROXY_ROUTES:
             self._queues.clear()
-        found = (
-            None if rule is None else QueueRule(rule, name, self._directory, strict=self._strict)
-        )
+        found = None if rule is None else QueueRule(rule, name, self._directory)
         self._queues[queue] = found
         return found
 

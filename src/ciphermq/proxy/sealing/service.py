@@ -26,12 +26,6 @@ from ciphermq.proxy.session.broker_login import Opened
 from ciphermq.proxy.session.endpoint import Endpoint
 
 _MAX_CHANNELS = 65_535
-_MAX_WARNED = 1024
-"""The most virtual hosts for which a worker warns that their sessions are not encrypted.
-
-The worker remembers each name so that it warns only once. That memory needs a limit, because
-clients can make up any number of names.
-"""
 
 _log = get_logger("proxy.sealing")
 
@@ -52,8 +46,6 @@ class SealingService:
         self.certificates: ClientRevocationCheck | None = None
         self._error: CipherMQError | None = None
         self._outage = OutageLog(_log, "the identity is reloaded again")
-        self.warned: set[str] = set() if former is None else former.warned
-        """The virtual hosts for which a warning about unencrypted sessions has been logged."""
         if not settings.identity:
             self._error = ConfigError("the proxy has no identity (SEAL IDENTITY sets it)")
             return
@@ -80,7 +72,12 @@ class SealingService:
                 self.rules[vhost] = former.rules[vhost]
             else:
                 self.rules[vhost] = VhostRules(
-                    vhost, own.publish, own.consume, directory, own.open_headers, strict=own.strict
+                    vhost,
+                    own.publish,
+                    own.consume,
+                    directory,
+                    own.open_headers,
+                    strict=own.is_strict,
                 )
 
     async def refresh(self, on_crls: Callable[[], None] = lambda: None) -> None:
@@ -135,7 +132,7 @@ class SealingService:
 
         Without `strict`, the proxy still serves the virtual hosts that have no rules.
         """
-        return self.settings.strict and self.directory is None
+        return self.settings.is_strict and self.directory is None
 
     def covers(self, vhost: str) -> bool:
         """Whether this proxy encrypts or decrypts the virtual host's messages."""
@@ -154,11 +151,11 @@ class SealingService:
         messages.
         """
         if not self.covers(vhost):
-            if self.settings.strict:
+            if self.settings.is_strict:
                 raise SessionRefused(
                     methods.ACCESS_REFUSED,
                     f"ACCESS_REFUSED - this proxy passes nothing on without a sealing rule, and "
-                    f"the virtual host {vhost!r} has none",
+                    f"the virtual host {vhost!r} has none (add one, or run SEAL STRICT OFF)",
                 )
             return
         if self._error is not None:
@@ -210,19 +207,6 @@ class SealingService:
         if revocation is None:
             return None
         return SessionRefused(methods.ACCESS_REFUSED, f"ACCESS_REFUSED - {revocation}", "denied")
-
-    def note_unsealed(self, vhost: str) -> None:
-        """Warn that a session in `vhost` is not encrypted, once for each virtual host.
-
-        The operator may have meant to encrypt it, and mistyped the vhost's name in a rule.
-        """
-        if vhost not in self.warned and len(self.warned) < _MAX_WARNED:
-            self.warned.add(vhost)
-            _log.warning(
-                "a session is not sealed: its virtual host has no rules",
-                vhost=vhost,
-                remedy="SEAL PUBLISH and SEAL CONSUME; SEAL STRICT ON refuses such sessions",
-            )
 
     def wrap(self, vhost: str, broker: Endpoint, agreed: Tune, opened: Opened) -> SealingEndpoint:
         """Return an endpoint that encrypts and decrypts the messages on the connection `broker`.

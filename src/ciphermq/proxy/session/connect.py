@@ -6,6 +6,7 @@ import asyncio
 import errno
 import os
 import socket
+import ssl
 from collections.abc import Callable, Coroutine
 from functools import lru_cache, partial
 from typing import Any
@@ -243,4 +244,10 @@ async def _start_tls(
             f"{where} did not finish its TLS handshake within {timeouts.egress_tls:g} s"
         ) from error
     except TlsFailed as error:
-        raise TlsFailed(f"{where}: {error}") from error
+        remedy = ""
+        if isinstance(error.__cause__, ssl.SSLCertVerificationError):
+            remedy = (
+                ". Name its CA with TLS EGRESS CA_CERT_FILE, and use a host name that its "
+                "certificate has. TLS EGRESS VERIFY_MODE NONE switches the check off"
+            )
+        raise TlsFailed(f"{where}: {error}{remedy}") from error

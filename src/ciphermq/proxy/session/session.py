@@ -430,8 +430,6 @@ class ProxySession:
             # Send the client our own OpenOk. A hostile broker could hide further frames inside its
             # OpenOk, which some client libraries would parse (see `sealing.broker_methods`).
             answer = replace(answer, open_ok=methods.OPEN_OK, rest=sealed.open(answer.rest))
-        elif (latest := context.admission.sealing) is not None:
-            latest.note_unsealed(self.vhost)
         if context.on_open is not None:
             self.user = client_login.user()
         self._start_tunnel(client, broker, answer, admission)

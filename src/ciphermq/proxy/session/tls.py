@@ -84,7 +84,7 @@ class TlsContexts:
         settings = self._configuration.egress
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         context.options |= _OPTIONS
-        if not _verifies(settings):
+        if set(settings.verify) == {"none"}:
             context.check_hostname = False
             context.verify_mode = ssl.CERT_NONE
         elif settings.ca_file:
@@ -126,7 +126,7 @@ def _server(settings: TlsSettings, chain_file: str, key_file: str) -> ssl.SSLCon
     _load_certificate(context, chain_file, key_file)
     if settings.ca_file:
         _load_cas(context, settings.ca_file)
-    if _verifies(settings):
+    if set(settings.verify) - {"none"}:
         strict = "fail_if_no_peer_cert" in settings.verify
         context.verify_mode = ssl.CERT_REQUIRED if strict else ssl.CERT_OPTIONAL
     if settings.dh_file:
@@ -134,11 +134,6 @@ def _server(settings: TlsSettings, chain_file: str, key_file: str) -> ssl.SSLCon
         _read(settings.dh_file, lambda: context.load_dh_params(settings.dh_file))
     _ciphers(context, settings)
     return context
-
-
-def _verifies(settings: TlsSettings) -> bool:
-    """Whether the peer's certificate is checked. ``NONE`` is the default, as in amqpprox."""
-    return bool(set(settings.verify) - {"none"})
 
 
 def _choose(named: dict[str, ssl.SSLContext]) -> Callable[[Any, str | None, Any], None]:

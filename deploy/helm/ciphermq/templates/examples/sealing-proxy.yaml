@@ -13,7 +13,6 @@ data:
     listeners = [{ address = "127.0.0.1", port = 5673 }]
 
     [sealing]
-    strict = true
     identity = "/etc/ciphermq/identity"
     keys = "cmq://{{ $.Release.Name }}.{{ $.Release.Namespace }}.svc:{{ $.Values.service.port }}"
     publish = [{ name = {{ quote .queue }}, vhost = "/", exchange = "", routing_key = {{ quote .queue }}, receivers = [{{ quote .receiver }}] }]
