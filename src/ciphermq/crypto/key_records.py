@@ -64,6 +64,8 @@ class VerifiedRecord(KeyRecord, frozen=True):
     """
     certificate_serial: int
     """The certificate's serial number, which identifies it in CRLs."""
+    certificate_not_after_ms: int
+    """When the certificate expires."""
 
 
 def make(
@@ -155,6 +157,7 @@ def verify(
         certificate_sha256=said.certificate_sha256,
         certificate_key_sha256=signer.key_sha256,
         certificate_serial=signer.serial,
+        certificate_not_after_ms=signer.not_after_ms,
     )
     # 6. The certificate's key is the one that this sender has remembered (pinned) for the client.
     # The CA may certify a new key for the client, but senders must notice the change.

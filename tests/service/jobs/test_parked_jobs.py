@@ -72,7 +72,7 @@ def test_only_the_distant_jobs_that_the_service_handles_are_parked(where, broker
         ]
         service.send(db, Order(1), to="billing", delay=6.8 * DAY)
         service.send(db, Order(2), to="billing", delay=90 * DAY, key="appointment")
-        service.send(db, Order(3), to="billing", delay=90 * DAY, receipts=False)
+        service.send(db, Order(3), to="billing", delay=60 * DAY, receipts=False)
         service.send(db, Order(4), to="billing", delay=90 * DAY, queue="unhandled")
         service.send(db, Order(5), to="audit", delay=90 * DAY)
     billing.run_live_job()

@@ -1,30 +1,25 @@
-"""Warns of a delay that may outlast the key to which its message is sealed.
+"""Refuses a delay that the key to which its message is sealed would not outlast.
 
 A receiver with a rotation schedule deletes each key at `max_retention_days`, even if a waiting
 message needs that key. A message with receipts is sealed again and resent, but any other message is
-then lost. We don't refuse such a delay, because raising the setting in time saves the message.
+then lost.
 """
 
 from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterable
-from pathlib import Path
 from typing import Final, Protocol
 
 from ciphermq._common import clock
-from ciphermq._common.telemetry import get_logger
 from ciphermq.client.identity.files import RotationSettings
 from ciphermq.client.identity.identity import Identity
+from ciphermq.crypto.key_records import VerifiedRecord
 from ciphermq.crypto.pki.dates import DAY_MS
+from ciphermq.errors import UsageError
 from ciphermq.protocol import ids
 
 _DEFAULT: Final = RotationSettings()
-
-_warned: set[tuple[Path, str]] = set()
-"""The pairs of a sending identity and a receiver for which this process has warned."""
-
-_log = get_logger("client")
 
 
 class _DatedRecord(Protocol):
@@ -35,13 +30,13 @@ class _DatedRecord(Protocol):
     def not_after_ms(self) -> int: ...
 
 
-def warn_of_long_delay(
+def check_delay(
     identity: Identity,
     receivers: Iterable[str],
     due_ms: int,
     record_of: Callable[[str], _DatedRecord | None] = lambda _: None,
 ) -> None:
-    """Warn, once for each receiver, if a message without receipts is due after its key may be gone.
+    """Raise `UsageError` if a message without receipts is due after its key may be gone.
 
     `record_of` returns a receiver's key record, or None if the caller has no broker to ask.
     """
@@ -50,21 +45,23 @@ def warn_of_long_delay(
         schedule = _likely_schedule(identity, receiver, record_of(receiver))
         if schedule is None or days <= _longest_delay(schedule):
             continue
-        if (identity.path, receiver) not in _warned:
-            _warned.add((identity.path, receiver))
-            _log.warning(
-                "a delay may outlast the receiver's key, and its message would then be lost: raise "
-                "`max_retention_days` in the receiver's [rotation] unless it is high enough, or "
-                "send with receipts",
-                receiver=receiver,
-                delay_days=math.ceil(days),
-                needed_days=math.ceil(days) + schedule.record_days,
-            )
+        remedy = "send it with receipts, from a service or an Outbox"
+        if _is_own(identity, receiver):
+            needed = math.ceil(days) + schedule.record_days
+            remedy += f", or raise `max_retention_days` in [rotation] to {needed}"
+        raise UsageError(
+            f"the key of {receiver!r} rotates, so a message that is delayed by more than "
+            f"{_longest_delay(schedule)} days may be lost: {remedy}"
+        )
 
 
 def _longest_delay(schedule: RotationSettings) -> int:
     """Return the days that a key is certain to outlast the last message that is sealed to it."""
     return schedule.limit_days - schedule.record_days
+
+
+def _is_own(identity: Identity, receiver: str) -> bool:
+    return identity.name in (receiver, ids.group_owner(receiver))
 
 
 def _likely_schedule(
@@ -76,14 +73,18 @@ def _likely_schedule(
     assume the default schedule, or the sender's if that is stricter.
     """
     own = identity.settings.rotation
-    if identity.name in (receiver, ids.group_owner(receiver)):
+    if _is_own(identity, receiver):
         return own
-    if own is not None:
-        return min(own, _DEFAULT, key=_longest_delay)
     if record is None:
         return None
-    # The record of a rotating key expires within weeks. Any other client's record lasts as long as
-    # its certificate, and a group's lasts longer than one with the default schedule can.
+    # The record of a rotating key expires within weeks. Any other client's record lasts a year or
+    # as long as its certificate, and a group's lasts longer than one with the default schedule can.
     days = (record.not_after_ms - record.not_before_ms) / DAY_MS
-    is_group = ids.group_owner(receiver) is not None
-    return _DEFAULT if days <= (_DEFAULT.record_days if is_group else _DEFAULT.limit_days) else None
+    if not isinstance(record, VerifiedRecord):
+        rotates = days <= _DEFAULT.record_days
+    elif record.not_after_ms < record.certificate_not_after_ms:
+        rotates = days <= _DEFAULT.limit_days
+    else:
+        # In a certificate's last weeks, both kinds of record end with the certificate.
+        rotates = own is not None and days <= _DEFAULT.record_days
+    return min(own or _DEFAULT, _DEFAULT, key=_longest_delay) if rotates else None
