@@ -1,4 +1,4 @@
-"""A service on a new database doesn't join another database's workers, and nobody else waits."""
+"""A service on an empty or copied database waits for another one's workers. Nobody else waits."""
 
 from __future__ import annotations
 
@@ -16,6 +16,7 @@ from ciphermq.client.outbox import marks
 from ciphermq.client.outbox.postgres import postgres_tables
 from ciphermq.server.monitoring.metrics import client_alerts
 from ciphermq.service import second_database, setup_warnings
+from ciphermq.testing.postgres import binaries
 from support.machine.lossy_proxy import LossyProxy
 from support.queues.previews import POLL, JobWorker, databases, errors
 from support.released import environment
@@ -86,6 +87,14 @@ def has_known_for_an_hour(database):
     )
 
 
+def branch(original, empty):
+    """Copy a database while it is in use."""
+    dump = subprocess.check_output([binaries() / "pg_dump", original.url])
+    subprocess.run(
+        [binaries() / "psql", "-q", empty.url], input=dump, check=True, capture_output=True
+    )
+
+
 def consumes_receipts(broker):
     with broker.connect_sync("billing") as client:
         return [row["peer"] for row in client.rows("consumers", "billing/receipts-")]
@@ -110,7 +119,7 @@ async def test_a_previews_workers_are_ready_but_run_no_job(
         ["first", *map(str, range(40))]
     )
     assert databases[1].rows(TOKEN) == [("",)]
-    assert ["ciphermq outbox relay" in each for each in errors(caplog)] == [True, True]
+    assert ["outbox relay" in each for each in errors(caplog, "already run")] == [True, True]
 
 
 @pytest.mark.extended
@@ -263,16 +272,80 @@ async def test_a_service_without_own_jobs_may_have_several_inboxes_and_logs(work
 
 
 @pytest.mark.extended
-async def test_databases_that_have_run_never_wait_and_both_log(worker, caplog):
-    both = [worker(0), worker(1)]
-    for each in both:
-        async with each.service.lifespan():
-            await until_async(each.send("alone"))
-    assert errors(caplog) == []
+async def test_a_branch_waits_and_a_replica_doesnt(worker, databases, broker, caplog):
+    production, previews = [worker(0), worker(0)], [worker(1), worker(1)]
     async with AsyncExitStack() as stack:
-        await start(stack, *both)
-        await until_async(lambda: len(errors(caplog, "takes some")) == 2)
-    assert len(errors(caplog)) == 2
+        await start(stack, production[0])
+        await until_async(production[0].send("first"))
+        await asyncio.to_thread(branch, *databases)
+        await start(stack, *previews, production[1])
+        assert [each.is_waiting() for each in (*previews, production[1])] == [True, True, False]
+        for is_done in [production[0].send(str(number)) for number in range(40)]:
+            await until_async(is_done)
+        await until_async(lambda: alerts(broker) == {("new_database", "billing"): 2})
+        (address,) = consumes_receipts(broker)
+    assert [each.jobs for each in previews] == [[], []]
+    assert [address in each for each in errors(caplog, "already run")] == [True, True]
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("remedy", ["stop the copy", "override"])
+async def test_production_returns_after_a_copy_got_in(remedy, worker, databases, broker, caplog):
+    production, copy = worker(0), worker(1)
+    async with production.service.lifespan():
+        await until_async(production.send("first"))
+    await asyncio.to_thread(branch, *databases)
+    async with AsyncExitStack() as stack:
+        async with copy.service.lifespan():
+            await until_async(copy.send("the copy's"))
+            await start(stack, production)
+            assert production.is_waiting()
+            is_done = production.send("second")
+            if remedy == "override":
+                await stack.aclose()
+                has_known_for_an_hour(databases[0])
+                await start(stack, production)
+        if remedy == "override":
+            await until_async(lambda: errors(caplog, "sees no workers"))
+            with process(broker, "ciphermq", "outbox", "relay", databases[0].url):
+                await until_async(lambda: not production.is_waiting())
+        await until_async(is_done)
+        assert alerts(broker) == {}
+    # The wait has ended for good, so it doesn't delay a later start.
+    has_known_for_an_hour(databases[0])
+    caplog.clear()
+    async with production.service.lifespan():
+        await until_async(production.send("third"))
+    assert (production.jobs, copy.jobs) == (["first", "second", "third"], ["the copy's"])
+    assert errors(caplog) == []
+
+
+@pytest.mark.extended
+async def test_a_restored_database_starts_at_once(worker, databases, caplog):
+    old, restored = worker(0), worker(1)
+    async with old.service.lifespan():
+        await until_async(old.send("old"))
+        await asyncio.to_thread(branch, *databases)
+    databases[1].execute("UPDATE ciphermq_outbox_relay SET until_ms = 0")  # the backup is not new
+    # Release 2.2.0 has left this mark in each database that has ever waited.
+    databases[1].execute(f"INSERT INTO ciphermq_outbox_source VALUES ('{marks.WAITING_SINCE}', 1)")
+    async with restored.service.lifespan():
+        await until_async(restored.send("new"))
+    assert errors(caplog) == []
+
+
+@pytest.mark.extended
+async def test_a_replica_joins_quietly_after_a_failover(worker, databases, caplog, monkeypatch):
+    monkeypatch.setattr(second_database, "_POLL", 1.0)
+    running, joining = worker(0), worker(0)
+    async with AsyncExitStack() as stack:
+        await start(stack, running)
+        await until_async(running.send("first"))
+        # A new file for this table voids the lease, as a new server does.
+        databases[0].execute("VACUUM FULL ciphermq_outbox_waiting")
+        await start(stack, joining)
+        assert not joining.is_waiting()
+    assert errors(caplog) == []
 
 
 @pytest.mark.extended
@@ -291,7 +364,7 @@ async def test_a_lost_database_is_replaced_beside_its_workers(
         await start(stack, new := worker(1))
         assert not new.is_waiting()
         link.open = True
-    assert errors(caplog, "database is new") == []
+    assert errors(caplog, "sends nothing") == []
 
 
 @pytest.mark.extended
