@@ -118,7 +118,10 @@ async def test_a_full_disk_raises_the_products_own_errors(
         with pytest.raises(IdentityError) as group:
             await alice.groups.create("alice/team", [])
         patch.setattr(disk, "claim", no_space)
-        with ciphermq.Outbox(tmp_path / "outbox") as outbox, pytest.raises(StoreError) as lock:
+        with (
+            ciphermq.Outbox(tmp_path / "outbox", plaintext=True) as outbox,
+            pytest.raises(StoreError) as lock,
+        ):
             async with alice.relay(outbox):
                 pass
     for raised in (trust, key, group, lock):  # as programs for earlier releases expect

@@ -53,7 +53,7 @@ def hold_lock():
         time.sleep(0.01)
 
 def hold_sqlite():
-    with ciphermq.Outbox("outbox.db") as in_file, in_file.transaction():
+    with ciphermq.Outbox("outbox.db", plaintext=True) as in_file, in_file.transaction():
         time.sleep(0.01)
 
 for hold in hold_lock, hold_sqlite:
@@ -76,7 +76,7 @@ with TemporaryBroker() as broker:
     inbox.create_tables()
     with transaction.atomic():
         sent = outbox.add(connection, "PostgreSQL", to="billing")
-    with ciphermq.Outbox("outbox.db") as in_file:
+    with ciphermq.Outbox("outbox.db", plaintext=True) as in_file:
         in_file.add("SQLite", to="billing")
         shop.drain(in_file)
     with shop.relay(outbox):

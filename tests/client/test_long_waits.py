@@ -118,7 +118,7 @@ async def test_a_clock_that_jumps_loses_nothing_from_an_outbox(
     """The broker would permanently refuse a batch that was sealed with a future date."""
     monkeypatch.setattr("ciphermq.client.outbox.relay.relay.OUTBOX_HOLD", 0.05)
     await alice.sender("bob").send(b"while they agree")
-    with Outbox(tmp_path / "outbox.db") as outbox:
+    with Outbox(tmp_path / "outbox.db", plaintext=True) as outbox:
         async with alice.relay(outbox) as relay:
             with monkeypatch.context() as patch:
                 for module in ("sending.sealing", "connection.broker_connection"):

@@ -212,7 +212,7 @@ def test_fetched_messages_are_settled_in_this_thread(
 
 
 def test_an_outbox_is_relayed(alice: sync.Client, bob: sync.Client, tmp_path: Path) -> None:
-    with ciphermq.Outbox(tmp_path / "outbox.db") as outbox:
+    with ciphermq.Outbox(tmp_path / "outbox.db", plaintext=True) as outbox:
         outbox.add(b"one", to="bob")
         assert alice.drain(outbox) == 1
         with alice.relay(outbox) as relay:

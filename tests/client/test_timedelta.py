@@ -42,7 +42,7 @@ async def test_a_client_takes_a_timedelta_for_its_durations(
         await sender.send("later", delay=HOUR)
         await sender.send(bytes(2 << 20))
         await sender.send_many(["many"], ttl=HOUR, delay=timedelta())
-        with Outbox(tmp_path / "outbox", timeout=HOUR) as outbox:
+        with Outbox(tmp_path / "outbox", timeout=HOUR, plaintext=True) as outbox:
             outbox.add("stored", to="bob", ttl=HOUR)
             await client.drain(outbox, limit=HOUR)
         async with bob.receiver(limit=3, timeout=HOUR) as messages:

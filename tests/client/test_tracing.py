@@ -61,7 +61,7 @@ async def test_a_handler_continues_the_senders_trace(
         sender = alice.sender("bob")
         await sender.send("one")
         await sender.send_many([b"two", OutgoingMessage(b"three", {"a": "b"})])
-        with Outbox(tmp_path / "outbox") as outbox:
+        with Outbox(tmp_path / "outbox", plaintext=True) as outbox:
             outbox.add("four", to="bob")
             outbox.add_many([b"five"], to="bob")
             await alice.drain(outbox)

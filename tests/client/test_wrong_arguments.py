@@ -122,7 +122,7 @@ async def test_no_argument_of_any_method_breaks_the_connection(alice, bob, broke
     asked = asyncio.create_task(alice.request("bob", "question", timeout=200))
     async with bob.receiver(limit=1) as receiver:
         batch = await receiver.next_batch()
-        with ciphermq.Outbox(tmp_path / "outbox") as outbox:
+        with ciphermq.Outbox(tmp_path / "outbox", plaintext=True) as outbox:
             faults = []
             for target in (batch, batch[0], bob, bob.groups, bob.sender("bob", queue="held")):
                 faults += await faults_of(target, outbox=outbox)
@@ -140,7 +140,7 @@ async def test_the_blocking_client_refuses_the_same(bob, broker, tmp_path):
     client = await asyncio.to_thread(ciphermq.sync.connect, broker.url, identity=bob.identity)
     try:
         sender = await asyncio.to_thread(client.sender, "bob")
-        with ciphermq.Outbox(tmp_path / "outbox") as outbox:
+        with ciphermq.Outbox(tmp_path / "outbox", plaintext=True) as outbox:
             faults = await faults_of(client, outbox=outbox) + await faults_of(sender)
         assert not faults, "\n".join(faults)
         assert client._client.connections == 1
@@ -190,7 +190,7 @@ async def test_one_payload_is_not_taken_for_many(alice, bob, broker, tmp_path, m
     await bob.register_key()
     with pytest.raises(UsageError, match="`messages`"):
         await alice.sender("bob").send_many(messages)
-    with ciphermq.Outbox(tmp_path / "outbox") as outbox:
+    with ciphermq.Outbox(tmp_path / "outbox", plaintext=True) as outbox:
         with pytest.raises(UsageError, match="`messages`"), outbox.transaction():
             outbox.add_many(messages, to="bob")
         assert outbox.promised == 0

@@ -304,7 +304,7 @@ def test_a_rejection_frees_or_holds_its_key(
     if remedy == "redrive":
         broker.connect_sync("admin").redrive("dead.billing")
     else:
-        with Outbox(file.with_name("shop.db")) as outbox:
+        with Outbox(file.with_name("shop.db"), plaintext=True) as outbox:
             assert outbox.cancel(first) == 1
     until(lambda: replicas.invoices() == sorted([*handled, 9]))
     assert [each for each, _ in replicas.calls if each != 9] == [1, *handled]

@@ -111,7 +111,7 @@ class OutboxSender(SendingApplication):
         options: dict[str, Any] = {}
         for feature in self.world.features:
             feature.outbox_options(options)
-        with ciphermq.Outbox(self.path, **options) as outbox:
+        with ciphermq.Outbox(self.path, **options or {"plaintext": True}) as outbox:
             async with self.with_features() as client:
                 while self.world.busy and self.drains:
                     count = self._commit(outbox)

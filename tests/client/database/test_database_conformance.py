@@ -120,7 +120,8 @@ class Shop:
         url = url or (str(self.where) if isinstance(self.where, Path) else self.where.url)
         app = await self.stack.enter_async_context(application(self.driver, url, **options))
         if self.driver == "sqlite3":
-            outbox, inbox = [await app.do(kind, app.connection) for kind in (Outbox, Inbox)]
+            outbox = await app.do(lambda: Outbox(app.connection, plaintext=True))
+            inbox = await app.do(Inbox, app.connection)
         else:
             outbox = PostgresOutbox(own or url, identity=self.sender.identity, timeout=SOON)
             inbox = PostgresInbox(own or url, timeout=SOON)

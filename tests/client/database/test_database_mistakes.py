@@ -29,7 +29,7 @@ def test_sqlite_refuses_what_was_meant_for_postgresql(
 ) -> None:
     monkeypatch.chdir(tmp_path)
     with pytest.raises(UsageError, match=f"Postgres{store.__name__}") as raised:
-        store(where)
+        store(where, **({"plaintext": True} if store is ciphermq.Outbox else {}))
     assert "hunter2" not in str(raised.value)
     assert not list(tmp_path.iterdir())
 

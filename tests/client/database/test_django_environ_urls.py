@@ -58,7 +58,7 @@ def test_a_url_is_never_taken_for_a_file(scheme: str, tmp_path: Path, monkeypatc
     monkeypatch.chdir(tmp_path)
     url = f"{scheme}://me:secret@db/shop"
     for make in (
-        lambda: Outbox(url),
+        lambda: Outbox(url, plaintext=True),
         lambda: Service("shop", database=Path(url)),
         lambda: Service("shop", database=f'"{url}"'),
     ):
@@ -69,7 +69,7 @@ def test_a_url_is_never_taken_for_a_file(scheme: str, tmp_path: Path, monkeypatc
 
 @pytest.mark.parametrize("scheme", ["sqlite", "spatialite", "prometheus_sqlite"])
 def test_a_command_opens_a_sqlite_url(scheme: str, tmp_path: Path) -> None:
-    Outbox(tmp_path / "shop.db").close()
+    Outbox(tmp_path / "shop.db", plaintext=True).close()
     assert run(["outbox", "status", f"{scheme}:///{tmp_path}/shop.db"]) == 0
 
 

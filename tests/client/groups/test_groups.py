@@ -275,7 +275,7 @@ async def test_a_groups_message_passes_through_outbox_and_inbox(
 ) -> None:
     await alice.groups.create(GROUP, ["bob"])
     place = tmp_path_factory.mktemp("stores")
-    with Outbox(place / "out") as outbox, Inbox(place / "in") as inbox:
+    with Outbox(place / "out", plaintext=True) as outbox, Inbox(place / "in") as inbox:
         outbox.add("kept", to=GROUP)
         assert await shop.drain(outbox, limit=20) == 1
         async with bob.receiver(GROUP, inbox=inbox, limit=1, timeout=60) as messages:

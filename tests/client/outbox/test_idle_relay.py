@@ -55,7 +55,10 @@ async def test_polls_find_the_rows_of_another_connection(polls, alice, bob, tmp_
 
 
 async def test_the_applications_commits_cause_no_round(polls, alice, tmp_path):
-    with Outbox(file := tmp_path / "outbox.db") as outbox, closing(sqlite3.connect(file)) as db:
+    with (
+        Outbox(file := tmp_path / "outbox.db", plaintext=True) as outbox,
+        closing(sqlite3.connect(file)) as db,
+    ):
         db.execute("CREATE TABLE visits (x)")
         async with alice.relay(outbox) as relay:
             await until_only_polling(relay, polls)
@@ -67,7 +70,7 @@ async def test_the_applications_commits_cause_no_round(polls, alice, tmp_path):
 
 
 async def test_an_idle_relay_still_empties_the_log(polls, alice, bob, tmp_path):
-    with Outbox(tmp_path / "outbox.db") as outbox:
+    with Outbox(tmp_path / "outbox.db", plaintext=True) as outbox:
         async with alice.relay(outbox) as relay:
             outbox.add("order", to="bob")
             await until_async(lambda: relay.confirmed == 1)

@@ -98,7 +98,7 @@ async def test_an_outbox_without_an_identity_has_nothing_to_seal_again(
     deployment: Deployment, broker: Broker, calendar: Calendar, bob_path: Path, tmp_path: Path
 ) -> None:
     """The guide states this limit."""
-    with Outbox(tmp_path / "outbox.db") as outbox:
+    with Outbox(tmp_path / "outbox.db", plaintext=True) as outbox:
         outbox.add(SECRET, to="bob", queue="later")
         async with connect(broker.url, identity=deployment.identity("alice")) as alice:
             with pytest.raises(Unroutable):

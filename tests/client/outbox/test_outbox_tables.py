@@ -28,7 +28,7 @@ def definitions(file):
 
 def without(file, tables):
     """Make an Outbox that has one message and lacks `tables`. Return the full definitions."""
-    with Outbox(file) as outbox:
+    with Outbox(file, plaintext=True) as outbox:
         outbox.add(b"x", to="bob")
     complete = definitions(file)
     with closing(sqlite3.connect(file)) as db:
@@ -39,7 +39,7 @@ def without(file, tables):
 @pytest.mark.parametrize("tables", [*([table] for table in ADDED_TABLES), list(ADDED_TABLES)])
 def test_sqlite_creates_missing_tables_on_opening(tmp_path, tables):
     complete = without(file := tmp_path / "outbox.db", tables)
-    with Outbox(file) as outbox:
+    with Outbox(file, plaintext=True) as outbox:
         assert outbox.promised == 1
     assert definitions(file) == complete
 
@@ -48,7 +48,7 @@ def test_sqlite_creates_missing_tables_in_an_open_transaction(tmp_path):
     complete = without(file := tmp_path / "outbox.db", ADDED_TABLES)
     with closing(sqlite3.connect(file)) as db, db:
         db.execute("BEGIN")
-        Outbox(db).add(b"x", to="bob")
+        Outbox(db, plaintext=True).add(b"x", to="bob")
     assert definitions(file) == complete
 
 
@@ -63,7 +63,7 @@ def test_a_service_creates_missing_tables_when_it_sends(tmp_path, deployment):
 def test_a_read_only_file_without_the_tables_shows_its_status(tmp_path):
     without(file := tmp_path / "outbox.db", ADDED_TABLES)
     with closing(sqlite3.connect(f"{file.as_uri()}?mode=ro", uri=True)) as db:
-        outbox = Outbox(db)
+        outbox = Outbox(db, plaintext=True)
         assert (outbox.status().waiting, outbox.failed()) == (1, [])
 
 

@@ -49,7 +49,7 @@ async def test_a_short_delay_from_a_clock_that_was_years_ahead_ends_soon(
     calendar, alice, bob, tmp_path
 ):
     # An Outbox with an identity would refuse the message, because its certificate looks expired.
-    with Outbox(tmp_path / "outbox.db") as outbox:
+    with Outbox(tmp_path / "outbox.db", plaintext=True) as outbox:
         outbox.add(b"before", to="bob")
         calendar.set_clocks(clients=3000)
         outbox.add(b"delayed", to="bob", delay=0.05)
@@ -77,7 +77,10 @@ async def test_a_relay_whose_own_clock_is_behind_moves_no_due_time(
 
 
 async def test_a_damaged_row_that_is_due_too_late_holds_up_only_its_route(alice, bob, tmp_path):
-    with closing(sqlite3.connect(tmp_path / "outbox.db")) as db, Outbox(db) as outbox:
+    with (
+        closing(sqlite3.connect(tmp_path / "outbox.db")) as db,
+        Outbox(db, plaintext=True) as outbox,
+    ):
         with db:
             outbox.add(b"damaged", to="bob", queue="other", delay=DAY)
             db.execute("UPDATE ciphermq_outbox_waiting SET body = x'00', due_ms = 2 * due_ms")

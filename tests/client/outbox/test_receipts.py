@@ -593,7 +593,7 @@ async def test_the_guides_access_rule_lets_receipts_through(
 def test_mistakes_are_refused(deployment: Deployment, tmp_path: Path) -> None:
     path, identity = tmp_path / "outbox.db", deployment.load("alice")
     with pytest.raises(UsageError, match="identity"):
-        Outbox(path, receipts=True)
+        Outbox(path, plaintext=True, receipts=True)
     with Outbox(path, identity=identity, receipts=True) as outbox:
         with pytest.raises(UsageError, match="exchange"):
             outbox.add(b"x", to="bob", exchange="news")

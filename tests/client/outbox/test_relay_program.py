@@ -102,7 +102,7 @@ async def test_run_ends_when_its_certificate_is_revoked(
     monkeypatch: pytest.MonkeyPatch, deployment: Deployment, alice: Client, tmp_path: Path
 ) -> None:
     monkeypatch.setattr(relays, "OUTBOX_GIVE_UP", 0)
-    with Outbox(tmp_path / "outbox.db") as outbox:
+    with Outbox(tmp_path / "outbox.db", plaintext=True) as outbox:
         relay = alice.relay(outbox)
         running = asyncio.create_task(relay.run())
         await until_async(lambda: relay.active)
@@ -117,7 +117,7 @@ async def test_a_blocking_relay_runs_until_it_is_stopped(
 ) -> None:
     def program() -> tuple[int, int, int]:
         with (
-            Outbox(tmp_path / "outbox.db") as outbox,
+            Outbox(tmp_path / "outbox.db", plaintext=True) as outbox,
             ciphermq.sync.connect(broker.url, identity=deployment.load("alice")) as client,
         ):
             outbox.add(b"x", to="bob")
@@ -237,7 +237,7 @@ async def test_status_lists_a_mistyped_queue(
 async def test_status_lists_a_mistyped_queue_of_a_plaintext_outbox(
     alice: Client, bob: Client, capsys: pytest.CaptureFixture[str], tmp_path: Path
 ) -> None:
-    with Outbox(where := tmp_path / "outbox.db") as outbox:
+    with Outbox(where := tmp_path / "outbox.db", plaintext=True) as outbox:
         outbox.add(b"1", to="bob", queue="typo")
         await assert_status_lists_a_refused_batch(alice, outbox, where, "", capsys)
 
@@ -247,7 +247,7 @@ async def test_send_encrypts_its_outbox(
 ) -> None:
     (tmp_path / "in").write_text("a secret\n")
     for to, status in (("bob", 0), ("nobody", 5)):
-        words = ["send", to, tmp_path / "in", "--outbox", tmp_path / f"{to}.db", "--encrypt-outbox"]
+        words = ["send", to, tmp_path / "in", "--outbox", tmp_path / f"{to}.db"]
         words += ["--url", broker.url, "-i", deployment.identity("alice")]
         assert await asyncio.to_thread(run, list(map(str, words))) == status
     assert not any(b"a secret" in each.read_bytes() for each in tmp_path.glob("*.db*"))

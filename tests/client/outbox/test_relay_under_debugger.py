@@ -40,7 +40,7 @@ async def test_a_locked_outbox_is_an_error_only_after_the_stop(
     keyboard, typed = os.pipe()
     with (
         debugger.watching(),
-        Outbox(file) as outbox,
+        Outbox(file, plaintext=True) as outbox,
         closing(sqlite3.connect(file)) as handler,
         os.fdopen(typed, "w", buffering=1) as developer,
     ):

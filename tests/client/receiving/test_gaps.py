@@ -344,7 +344,7 @@ async def test_an_outbox_continues_its_stream_from_one_relay_to_the_next(
 ) -> None:
     with Inbox(tmp_path / "inbox") as inbox:
         for text in "123":
-            with Outbox(tmp_path / "outbox") as outbox:
+            with Outbox(tmp_path / "outbox", plaintext=True) as outbox:
                 outbox.add(text, to="bob")
                 await (await join("alice")).drain(outbox, limit=TIMEOUT)
             if text == "2":
@@ -590,7 +590,7 @@ async def test_a_refusal_hides_none_of_the_last_ranges_that_an_outbox_has_sent(
         outbox.add(text, to="bob")
         await alice.drain(outbox, limit=TIMEOUT)
 
-    with Outbox(tmp_path / "outbox") as outbox, Inbox(tmp_path / "inbox") as inbox:
+    with Outbox(tmp_path / "outbox", plaintext=True) as outbox, Inbox(tmp_path / "inbox") as inbox:
         await relay("1")
         await receive(bob, 1, inbox=inbox, whole_stream=True)
         await relay("lost")
@@ -824,7 +824,7 @@ async def test_a_delayed_batch_from_a_clock_that_is_ahead_makes_no_stream_look_y
 async def test_an_outbox_that_another_identity_relays_leaves_no_gap(
     alice: Client, bob: Client, gaps: Reports, tmp_path: Path
 ) -> None:
-    with Outbox(tmp_path / "outbox") as outbox:
+    with Outbox(tmp_path / "outbox", plaintext=True) as outbox:
         async with bob.receiver(on_gap=gaps, whole_stream=True) as receiver:
             for client in (alice, bob, alice, bob):
                 outbox.add(client.identity.name, to="bob")
@@ -837,7 +837,7 @@ async def test_a_restored_outbox_gives_no_number_twice_and_leaves_no_gap(
     alice: Client, bob: Client, gaps: Reports, tmp_path: Path
 ) -> None:
     async def pass_on(name: str, text: str) -> int | None:
-        with Outbox(tmp_path / name) as outbox:
+        with Outbox(tmp_path / name, plaintext=True) as outbox:
             outbox.add(text, to="bob")
             await alice.drain(outbox, limit=TIMEOUT)
         message = await anext(receiver)

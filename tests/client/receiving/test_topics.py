@@ -88,7 +88,7 @@ async def test_a_cancelled_event_stops_waiting_for_its_queue(
     async with serving("alice") as (alice, _):
         (unwanted,) = publish(alice, "cancelled", to="bob")
         await broker.until(lambda _: "unroutable" in caplog.text)
-        with Outbox(tmp_path / "alice.db") as outbox:
+        with Outbox(tmp_path / "alice.db", plaintext=True) as outbox:
             outbox.cancel(unwanted)
         with closing(sqlite3.connect(tmp_path / "alice.db")) as db:
             sealed = "SELECT 1 FROM ciphermq_outbox_sealed"

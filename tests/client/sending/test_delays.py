@@ -151,7 +151,7 @@ async def test_an_outbox_keeps_the_delay(
     broker: Broker, alice: Client, bob: Client, tmp_path: Path
 ) -> None:
     messages: list[Payload] = ["b", "c"]
-    with Outbox(tmp_path / "outbox") as outbox:
+    with Outbox(tmp_path / "outbox", plaintext=True) as outbox:
         outbox.add("later", to="bob", delay=1)
         outbox.add_many(messages, to="bob", at=BEFORE)
         with pytest.raises(UsageError, match="-1"):
@@ -167,8 +167,8 @@ async def test_an_outbox_of_an_older_version_goes_on(
     path = tmp_path / "outbox"
     with monkeypatch.context() as older:
         older.setattr(outboxes, "SCHEMA", outboxes.SCHEMA[:1])
-        Outbox(path).close()
-    with Outbox(tmp_path / "other") as other:
+        Outbox(path, plaintext=True).close()
+    with Outbox(tmp_path / "other", plaintext=True) as other:
         other.add("from before", to="bob")
     with sqlite3.connect(path) as database:
         database.execute("ATTACH ? AS other", (str(tmp_path / "other"),))
@@ -179,7 +179,7 @@ async def test_an_outbox_of_an_older_version_goes_on(
             name = f"ciphermq_outbox_{table}"
             database.execute(f"INSERT INTO {name} SELECT {columns} FROM other.{name}")
     database.close()
-    with Outbox(path) as outbox:
+    with Outbox(path, plaintext=True) as outbox:
         outbox.add("new", to="bob", delay=0.1)
         assert await alice.drain(outbox) == 2
     await received(broker, bob, "from before", "new")

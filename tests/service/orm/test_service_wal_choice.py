@@ -137,10 +137,10 @@ def test_an_outbox_or_inbox_leaves_the_file_of_a_services_orm_alone(has_worker, 
         assert run(shutil.copy(file, file.with_name("backup")), "SELECT * FROM orders") == [1]
 
 
-@pytest.mark.parametrize("store", [Outbox, Inbox])
+@pytest.mark.parametrize("store", [lambda file: Outbox(file, plaintext=True), Inbox])
 def test_a_file_that_no_service_uses_is_switched_and_made_private(store, file):
     with closing(sqlite3.connect(file)) as db:
-        Outbox(db)
+        Outbox(db, plaintext=True)
     file.chmod(0o660)
     store(file).close()
     assert state_of(file) == ("wal", 0o600)

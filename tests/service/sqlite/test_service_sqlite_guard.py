@@ -215,7 +215,7 @@ def test_only_a_services_new_file_gets_smaller_pages(tmp_path):
         with closing(sqlite3.connect(tmp_path / name)) as db:
             return db.execute("PRAGMA page_size").fetchone()[0]
 
-    Outbox(tmp_path / "outbox.db").close()
+    Outbox(tmp_path / "outbox.db", plaintext=True).close()
     for name in ("outbox.db", "service.db"):
         with Service("billing", database=tmp_path / name).transaction():
             pass

@@ -278,7 +278,9 @@ class Clerk(InboxReceiver, SendingApplication):
             self.client = client = await stack.enter_async_context(self.with_features())
             outbox = None
             if self.uses_outbox:
-                outbox = stack.enter_context(ciphermq.Outbox(files.with_suffix(".outbox")))
+                outbox = stack.enter_context(
+                    ciphermq.Outbox(files.with_suffix(".outbox"), plaintext=True)
+                )
             tasks = await stack.enter_async_context(asyncio.TaskGroup())
             for queue in self.queues:
                 tasks.create_task(self._keep_consuming(client, queue))

@@ -87,7 +87,7 @@ class Expiry(Feature):
                         )
         sender = self.world.applications.get(OUTBOX_SENDER)
         if isinstance(sender, OutboxSender):
-            with ciphermq.Outbox(sender.path) as outbox:
+            with ciphermq.Outbox(sender.path, plaintext=True) as outbox:
                 for failed in outbox.failed():
                     self.world.timeline.counts["failed in the Outbox"] += failed.count
                     self._record.unnamed.update(dict.fromkeys(failed.receivers, failed.count))

@@ -38,7 +38,7 @@ class SecondRelay(Application):
         options: dict[str, Any] = {}
         for feature in self.world.features:
             feature.outbox_options(options)
-        with ciphermq.Outbox(first.path, **options) as outbox:
+        with ciphermq.Outbox(first.path, **options or {"plaintext": True}) as outbox:
             async with self.connected() as client:
                 while await pause(self.world, 10):
                     with suppress(StoreError):

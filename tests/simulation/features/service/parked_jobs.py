@@ -239,7 +239,9 @@ class Worker(Application):
         if not any(each.message_id for each in self._reminders):
             return False
         with closing(sqlite3.connect(self.file)) as db:
-            needed = store_of(ciphermq.Outbox(db)).read(key_usage.read()).certificates
+            needed = (
+                store_of(ciphermq.Outbox(db, plaintext=True)).read(key_usage.read()).certificates
+            )
         return not needed.keys() & map(names.format_serial, serials)
 
     def will_send(self, reminder: Reminder) -> bool:

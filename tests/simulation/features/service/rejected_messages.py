@@ -178,7 +178,7 @@ class _Shop(_Program):
                 self.retry_rejected()
             elif luck < 0.2 and record.by_id:
                 message_id = self.choices.choice(list(record.by_id))
-                with ciphermq.Outbox(self.file) as outbox:
+                with ciphermq.Outbox(self.file, plaintext=True) as outbox:
                     if outbox.cancel(message_id):
                         record.cancelled.add(record.by_id[message_id].number)
             await self.pause()
@@ -195,7 +195,7 @@ class _Shop(_Program):
         self.world.happened("commits a booking", f"{booking.number} of {account}, {on_reject}")
 
     def retry_rejected(self) -> None:
-        with ciphermq.Outbox(self.file) as outbox:
+        with ciphermq.Outbox(self.file, plaintext=True) as outbox:
             store = store_of(outbox)
             listed = store.read(rejected_messages.listed(now_ms()))
             asked = outcomes.by_row(each.message_id for each in listed)
