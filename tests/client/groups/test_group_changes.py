@@ -3,6 +3,8 @@
 The broker is hostile. It answers each fetch with any record that was ever signed, with "no such
 group" or with "deleted", and it confirms or refuses each upload as it likes. A refusal also stands
 for a kill of the owner. Members can read every record that was ever signed. Keys are plain bytes.
+
+A newcomer is added only once, so any return after its removal is a breach.
 """
 
 from __future__ import annotations
@@ -21,6 +23,7 @@ from ciphermq.protocol.suites import Suite
 from support.suite.soak import sized
 
 OWNER = "alice"
+NEWCOMER = "dave"
 DELETED = "deleted"
 SECRET = WrappedSecret(Suite.X25519, b"", b"")
 
@@ -41,11 +44,19 @@ class PlainKeys:
 KEYS = PlainKeys()
 
 
-def record_of(version: int, clients: set[str], keys: bytes) -> GroupRecord:
+def record_of(
+    version: int, clients: set[str], keys: bytes, knows: frozenset[str] = frozenset()
+) -> GroupRecord:
+    """Return a record whose signer knows of the removals `knows`, which only the test may read."""
     members = tuple(GroupMember(client, SECRET) for client in sorted(clients))
+    note = " ".join(sorted(knows)).encode()
     return GroupRecord(
-        "alice/jobs", Suite.X25519, keys[:1], version, 0, 0, b"", members, keys[1:], ()
+        "alice/jobs", Suite.X25519, keys[:1], version, 0, 0, note, members, keys[1:], ()
     )
+
+
+def removals_in(record: GroupRecord) -> list[str]:
+    return record.certificate_sha256.decode().split()
 
 
 class Copy(NamedTuple):
@@ -57,7 +68,7 @@ class Copy(NamedTuple):
     """The members whose removal this copy has stored, as the test sees it."""
 
     def storing(self, record: GroupRecord, state: SigningState) -> Copy:
-        knows = self.knows.union({*self.own.clients} - {*record.clients})
+        knows = self.knows.union(removals_in(record))
         return Copy(record, state, max(self.seen, record.version), knows)
 
 
@@ -105,6 +116,10 @@ def successors(world: World, members: list[str], *, is_clock_behind: bool) -> It
                     knowing = copy._replace(knows=copy.knows.union(leaving))
                     signing = world._replace(copies=(knowing, other))
                     yield from attempts(signing, basis.wanting((), leaving, None), is_clock_behind)
+            is_new = all(NEWCOMER not in each.clients for each in world.records)
+            if NEWCOMER in members and is_new and not basis.is_gone:
+                signing = world._replace(copies=(copy, other))
+                yield from attempts(signing, basis.wanting([NEWCOMER], (), None), is_clock_behind)
 
 
 def attempts(world: World, basis: Basis, is_clock_behind: bool) -> Iterator[World]:
@@ -114,12 +129,12 @@ def attempts(world: World, basis: Basis, is_clock_behind: bool) -> Iterator[Worl
     held = b"".join(map(KEYS.of_record, basis.records))
     held += b"".join(key.public_key for key in basis.state.unconfirmed_keys)
     new_key = bytes([len(world.records)]) if basis.state.new_key else b""
-    record = record_of(version, basis.clients, bytes(dict.fromkeys(new_key + held)))
+    # By signing a fork's repair, this copy takes over the other copy's removals.
+    copy = copy._replace(knows=copy.knows.union(*map(removals_in, basis.records)))
+    record = record_of(version, basis.clients, bytes(dict.fromkeys(new_key + held)), copy.knows)
     # A key that this copy has stored may be needed by messages.
     assert {*KEYS.of_record(copy.own)} <= {*KEYS.of_record(record)}
     state = basis.attempting(record, OWNER, copy.seen)
-    # By leaving a member out of a fork's repair, this copy takes over the other copy's removal.
-    copy = copy._replace(knows=copy.knows.union(basis.holders - basis.clients))
     denied = world.denied.union(product(copy.knows, record.public_key))
     records = (*world.records, record)
     yield World((copy._replace(state=state), other), records, denied)
@@ -171,8 +186,38 @@ def test_no_removal_is_undone_after_each_copy_has_removed_another_member(
     explore(forked, members, sized(2, soak=3), is_clock_behind)
 
 
+@pytest.mark.extended
+@pytest.mark.parametrize("is_clock_behind", sized([False], soak=[False, True]))
+@pytest.mark.parametrize("members", sized([[NEWCOMER]], soak=[[NEWCOMER], ["bob", NEWCOMER]]))
+def test_no_removal_of_a_member_is_undone_whose_addition_was_never_confirmed(
+    members: list[str], is_clock_behind: bool
+) -> None:
+    """Start after the removal, because the steps up to it would use up the search."""
+    removed = [
+        world
+        for before in successors(first_world(members), members, is_clock_behind=is_clock_behind)
+        for world in successors(before, members, is_clock_behind=is_clock_behind)
+        if NEWCOMER in removals_in(world.records[-1])
+        and any(copy.own.version == 1 for copy in world.copies)
+        and not any(copy.state.deleted for copy in world.copies)
+    ]
+    explore(removed, members, 3 if members == [NEWCOMER] else 2, is_clock_behind)
+
+
+def test_a_lost_repair_lets_in_no_record_from_before_the_fork() -> None:
+    own = record_of(20, {OWNER}, b"\1\0")
+    adding = record_of(30, {OWNER, NEWCOMER}, b"\0")
+    removing = record_of(40, {OWNER}, b"\2\0")
+    copy, basis = fetching(Copy(own, SigningState(confirmed=20, signed=20), 20), removing)
+    refused = next(attempts(World((copy, copy), (own, adding, removing)), basis, False))
+    # One of the copy's senders fetches the repair, which the broker has refused.
+    copy = refused.copies[0]._replace(seen=refused.records[-1].version)
+    assert fetching(copy, adding) is None
+    assert fetching(copy, removing) is not None
+
+
 def first_world(members: list[str]) -> World:
-    first = record_of(1, {OWNER, *members}, b"\0")
+    first = record_of(1, {OWNER, *members} - {NEWCOMER}, b"\0")
     copy = Copy(first, SigningState(confirmed=1, signed=1), seen=1)
     return World((copy, copy), (first,))
 

@@ -21,6 +21,7 @@ from ciphermq.protocol import grouprecord
 from client.groups.test_group_log import carol, keys_of, refusing
 from support.machine.passing_days import calendar
 from support.queues.deployment import now_ms
+from support.waiting import until_async
 
 pytestmark = [pytest.mark.both_engines, pytest.mark.extended]
 
@@ -82,6 +83,23 @@ def stored(client):
 
 
 # --- taking a group over --------------------------------------------------------------------------
+
+
+async def test_senders_refuse_the_record_of_a_copy_that_has_missed_a_member_altogether(
+    broker, alice, bob, copy_of_alice
+):
+    first = await alice.groups.create(GROUP)
+    stale = await copy_of_alice()
+    with dropping(broker):
+        await alice.groups.add(GROUP, "bob")
+        removal = await alice.groups.remove(GROUP, "bob")
+    await until_async(lambda: now_ms() > removal.version)
+    # This record doesn't list bob, but has the key that he was given.
+    assert (await stale.groups.renew(GROUP)).key_id == first.key_id
+    with pytest.raises(KeyRecordRolledBack):
+        await alice.sender(GROUP).send("not for bob")
+    await alice.groups.renew(GROUP)
+    await alice.sender(GROUP).send("not for bob")
 
 
 async def test_a_copy_takes_a_group_over_only_when_told_to_renew(alice, bob, copy_of_alice):
