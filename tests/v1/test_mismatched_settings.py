@@ -42,25 +42,24 @@ def test_a_wrong_dialect_is_named_and_its_messages_open_after_the_correction(
     send(deployment, count, sender={"batch_delay_ms": 0, "max_inflight": 200})
     assert "Dialect: ciphermq-1.5 (one_x.dialect is not set" in capsys.readouterr().out
     receiver.wait_for("same one_x.dialect")
-    errors = deployment.directory / "1.4/receiver/logs/error.log"
-    until(lambda: "window" in errors.read_text())
+    until(lambda: receiver.output.count("Server confirmed ACK") == count)
     receiver.stop()
-    assert receiver.output.count("window") == 1
-    deployment.receiver("1.4", one_x={"dialect": "ciphermq-1.5"})
+    assert "--retry-refused" in (deployment.directory / "1.4/receiver/logs/error.log").read_text()
+    deployment.receiver("1.4", "--retry-refused", one_x={"dialect": "ciphermq-1.5"})
     until(lambda: len(deployment.received("1.4")) == count)
 
 
 def test_a_wrong_cipher_and_a_shared_routing_key_are_named(
     deployment: ClassicDeployment, capsys
 ) -> None:
-    receiver = deployment.receiver("1.4", one_x={"cipher": "aes-256-gcm"})
+    receiver = deployment.receiver("1.4", one_x={"cipher": "aes-256-gcm"}, allow_unsigned=True)
     receiver.wait_for("Subscribed to queue")
     send(deployment, 1)
     assert "routing key" not in capsys.readouterr().err
-    receiver.wait_for("same one_x.cipher")
+    receiver.wait_for("another one_x.cipher")
 
     saved = deployment.directory / "1.4.0/sender/certs/receiver_2_public.key"
     saved.write_bytes(base64.b64encode(bindings.crypto_scalarmult_base(bytes(range(32)))))
-    send(deployment, 1, receiver_client_ids=["receiver_1", "receiver_2"])
+    send(deployment, 2, receiver_client_ids=["receiver_1", "receiver_2"], allow_unsigned=True)
     assert "receiver_1, receiver_2 share the routing key" in capsys.readouterr().err
     receiver.wait_for("is for 'receiver_2': give each receiver its own queue_name and routing_key")

@@ -14,6 +14,8 @@ from ciphermq.server.catalog import (
     AtRestKey,
 )
 from ciphermq.v1.catalog import V1Publication, v1_catalog
+from ciphermq.v1.catalog.interface import SIGNED
+from ciphermq.v1.signing.records import MAX_RECORD
 from support.sql.catalog_kit import (
     AES_KEY,
     NOW_MS,
@@ -62,6 +64,15 @@ async def test_a_1x_key_is_kept_and_found(open_catalog: Opener) -> None:
         assert await v1_catalog(catalog).get_v1_key("b") == b"b" * 32
         assert await catalog.get_key("a") == b"a record beside it"
         assert [entry.client for entry in await catalog.keys()] == ["a"]
+
+
+async def test_a_signed_key_is_kept_beside_the_plain_key(open_catalog: Opener) -> None:
+    rows = {"a" * 64: b"1" * 32, "a" * 64 + SIGNED: b"2" * MAX_RECORD}
+    async with open_catalog() as catalog:
+        for name, value in rows.items():
+            await v1_catalog(catalog).put_v1_key(name, value)
+    async with open_catalog() as catalog:
+        assert {name: await v1_catalog(catalog).get_v1_key(name) for name in rows} == rows
 
 
 async def test_a_1x_key_replaces_the_previous_one(open_catalog: Opener) -> None:

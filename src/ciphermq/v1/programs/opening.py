@@ -23,11 +23,11 @@ from ciphermq.protocol.v1_format import PayloadCipher
 from ciphermq.v1 import message as v1
 from ciphermq.v1.client_settings import ReceiverFile
 from ciphermq.v1.keys import V1Key
-from ciphermq.v1.programs.peer import V1Peer
 from ciphermq.v1.programs.record import ReceivedFile, ReceivedMessage
 from ciphermq.v1.protocol.messages import MessageReply
 from ciphermq.v1.seal import open_message
 from ciphermq.v1.signing import records
+from ciphermq.v1.signing.credentials import Credentials
 from ciphermq.v1.signing.records import SessionBody
 from ciphermq.v1.signing.sessions import ReceivingSession
 
@@ -45,16 +45,18 @@ class MessageOpener:
     def __init__(
         self,
         file: ReceiverFile,
-        peer: V1Peer,
+        client: str,
+        credentials: Credentials,
         key: V1Key,
         dialect: v1.Dialect,
         record: ReceivedFile,
         *,
-        admits_backlog: bool,
+        admits_backlog: bool = False,
     ) -> None:
         """With `admits_backlog`, unsigned and very old messages are accepted too."""
         self._file = file
-        self._peer = peer
+        self._client = client
+        self._credentials = credentials
         self._key = key
         self._dialect = dialect
         self._record = record
@@ -108,7 +110,7 @@ class MessageOpener:
                 ciphers=self._ciphers,
             ).decode()
         except WrapRefused as error:
-            if message.receiver == self._peer.client:
+            if message.receiver == self._client:
                 raise
             other = v1_format.shortened(message.receiver)
             raise WrapRefused(f"{error}. The message is for {other!r}: {_OWN_QUEUE}") from None
@@ -121,7 +123,7 @@ class MessageOpener:
             raise MalformedBatch(f"its signature can't be read: {error}") from error
         body = signed.record
         # 1. A client has signed the session, and is not revoked. A CRL can arrive at any time.
-        signer = self._peer.credentials.verify(records.SESSION, signed, body.signed_ms)
+        signer = self._credentials.verify(records.SESSION, signed, body.signed_ms)
         # 2. The session is meant for us: the server may have moved the message here.
         if session is None:
             self._check_parties(body)
@@ -143,7 +145,7 @@ class MessageOpener:
         return opened
 
     def _check_parties(self, body: SessionBody) -> None:
-        if body.receiver != self._peer.client:
+        if body.receiver != self._client:
             raise NotForThisReceiver(f"the message is for {body.receiver!r}: {_OWN_QUEUE}")
         if self._file.senders and body.sender not in self._file.senders:
             raise SenderNotAllowed(f"it is from {body.sender!r}, which `senders` doesn't name")

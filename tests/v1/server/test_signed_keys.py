@@ -1,0 +1,100 @@
+"""The server keeps signed keys, and the library and the ready-made programs use each other's."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from pathlib import Path
+
+import pytest
+
+from ciphermq import Client, connect
+from ciphermq.client.identity.identity import Identity
+from ciphermq.protocol.v1_format import SessionSeal
+from ciphermq.v1.client_settings import ReceiverFile, SenderFile
+from ciphermq.v1.keys import V1Key, fingerprint, write_public_key
+from ciphermq.v1.message import Dialect
+from ciphermq.v1.programs.key_files import ReceiverKeyFiles
+from ciphermq.v1.programs.peer import V1Peer
+from ciphermq.v1.programs.receiver import V1Receiver
+from ciphermq.v1.programs.record import ReceivedFile
+from ciphermq.v1.programs.sender import V1Sender
+from support.waiting import until_async
+from v1.helpers.signing import signed_key
+from v1.helpers.v1_rig import V1Rig
+
+pytestmark = pytest.mark.both_engines
+
+KEY, OTHER_KEY = V1Key(bytes(range(32))), V1Key(bytes(range(1, 33)))
+DIALECT = Dialect(SessionSeal.V1_4)
+
+
+def settings(rig: V1Rig, name: str) -> dict:
+    place = rig.place(name)
+    tls = {
+        "certificate_path": place.ca,
+        "client_cert_path": place.certificate,
+        "client_key_path": place.key,
+    }
+    where = {"server_address": place.host, "server_port": place.port, "tls": tls}
+    return where | {"exchange_name": "x", "queue_name": "q", "routing_key": "k"}
+
+
+async def send_samples(rig: V1Rig, directory: Path, count: int) -> None:
+    file = SenderFile(**settings(rig, "alice"), receiver_client_ids=["bob"])
+    keys = ReceiverKeyFiles(directory, file.generation, accept_new=False)
+    await V1Sender(file, V1Peer.of(file), keys, DIALECT, lambda *_, **__: None, count=count).run()
+
+
+async def library_client(rig: V1Rig, name: str, section: str) -> Client:
+    home = rig.rig.deployment.identity(name)
+    with (home / "identity.toml").open("a") as file:
+        file.write(f'\n[one_x]\ndialect = "ciphermq-1.4"\n{section}')
+    return await connect(f"cmq://localhost:{rig.broker.port}", identity=home)
+
+
+async def test_a_signed_key_is_served_while_it_matches_the_plain_key(v1_rig: V1Rig) -> None:
+    alice, bob = await v1_rig.peer("alice"), await v1_rig.peer("bob")
+    signer = Identity(v1_rig.rig.deployment.identity("bob"), None).signer
+    record = signed_key(signer, "bob", KEY.public_key)
+    assert (await alice.ask(f"register_signed_key {record}")).startswith("Error: ")
+    assert (await bob.ask("register_signed_key AAAA")).startswith("Error: ")
+    assert await bob.ask(f"register_signed_key {record}") == "Public key registered"
+    for key, reply in ((KEY, f"Public key: {record}"), (OTHER_KEY, "Public key not found")):
+        await bob.ask(f"register_public_key {write_public_key(key.public_key)}")
+        assert await alice.ask("get_signed_key bob") == reply
+    assert await alice.ask("get_public_key bob/signed") == "Public key not found"
+
+
+async def test_the_receiver_accepts_the_sender_and_the_library(
+    v1_rig: V1Rig, tmp_path: Path
+) -> None:
+    file, events = ReceiverFile(**settings(v1_rig, "bob"), senders=["alice"]), []
+    with ReceivedFile(tmp_path / "received.jsonl") as record:
+        receiver = V1Receiver(
+            file, V1Peer.of(file), KEY, DIALECT, record, lambda e, *_, **__: events.append(e)
+        )
+        running = asyncio.create_task(receiver.run())
+        await until_async(lambda: running.done() or "subscribed" in events)
+        await send_samples(v1_rig, tmp_path, 3)
+        async with await library_client(v1_rig, "alice", "") as alice:
+            alice.identity.trust.trust_v1("bob", bytes.fromhex(fingerprint(KEY.public_key)))
+            for _ in range(2):
+                await alice.v1.send("bob", "routed", exchange="x", routing_key="k")
+            await alice.v1.send("bob", "by name", routing_key="q")
+        await until_async(lambda: receiver.received == 6 or "refused" in events)
+        receiver.stop()
+        await running
+    lines = [json.loads(line) for line in record.path.read_text().splitlines()]
+    assert [each["sender"] for each in lines] == ["alice"] * 6
+    assert [each["message"] for each in lines[3:]] == ["routed", "routed", "by name"]
+
+
+async def test_the_sender_accepts_the_librarys_key(v1_rig: V1Rig, tmp_path: Path) -> None:
+    V1Key.create(v1_rig.rig.deployment.identity("bob") / "one_x")
+    async with await library_client(v1_rig, "bob", "enabled = true") as bob:
+        await bob.v1.register_key()
+        await (await v1_rig.peer("bob")).set_up()
+        await send_samples(v1_rig, tmp_path, 2)
+        async with bob.receiver("q", limit=2, timeout=60) as messages:
+            assert ["Sample" in message.text async for message in messages] == [True, True]
