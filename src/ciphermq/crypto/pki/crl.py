@@ -54,10 +54,6 @@ class RevocationList:
             """For how many days after its expiry a certificate can still be renewed, or None if the
             CA does not renew certificates on request.
             """
-            self.renews_early = any(each.oid == names.EARLY_RENEWAL for each in crl.extensions)
-            """Whether the CA accepts a renewal request before the last third of a certificate's
-            lifetime. Clients that run only weekly need that.
-            """
             self.points = _points(crl)
             """The URIs of the distribution points to which this CRL is restricted, or an empty set
             if it is unrestricted. A restricted CRL covers only the certificates that name one of

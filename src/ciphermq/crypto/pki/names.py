@@ -65,8 +65,7 @@ RENEWAL_AGENT_USAGE: Final = x509.ObjectIdentifier(f"{SIGNING_USAGE.dotted_strin
 
 EARLY_RENEWAL: Final = x509.ObjectIdentifier(f"{SIGNING_USAGE.dotted_string}.5")
 """A CRL extension that says that the CA accepts a client's renewal request before the last third of
-the certificate's lifetime. Its value is NULL. Clients ask early only if they see this extension,
-because a CA of an earlier release refuses such a request, and its ``ca renew`` run then fails.
+the certificate's lifetime. Its value is NULL. Clients of 2.2.0 ask early only if they see it.
 """
 
 URI_SCHEME: Final = "ciphermq:"

@@ -34,10 +34,10 @@ for an answer makes a new request every hour.
 """
 
 EARLY_RENEWAL: Final = 15 * limits.DAY  # limit
-"""If its CA accepts early requests, a client asks for a renewal when its certificate has this much
-time left. A program that runs only weekly can then ask in one run and get the answer in the next.
-If a third of the certificate's lifetime is longer than this, the client asks when that third is
-left. It never asks in the first half of the lifetime.
+"""A client asks for a renewal when its certificate has this much time left. A program that runs
+only weekly can then ask in one run and get the answer in the next. If a third of the certificate's
+lifetime is longer than this, the client asks when that third is left. It never asks in the first
+half of the lifetime.
 """
 
 MAX_REQUEST: Final = 2 * limits.MAX_CHAIN + 256
@@ -145,12 +145,6 @@ def due_ms(certificates: Sequence[x509.Certificate], *, early: bool = False) -> 
         end - max((end - begin) // 3, min((end - begin) // 2, early_ms))
         for begin, end in map(dates.validity_ms, certificates)
     )
-
-
-def renews_early(verifier: ChainVerifier, certificate: x509.Certificate) -> bool:
-    """Return whether the certificate's CA accepts early renewal requests, as its CRL states."""
-    crls = verifier.revocation_lists
-    return any(crl.renews_early and crl.issuer.subject == certificate.issuer for crl in crls)
 
 
 def is_later(one: x509.Certificate, other: x509.Certificate) -> bool:
