@@ -12,7 +12,7 @@ import msgspec
 import pytest
 from kombu_connections import SOON, Connect, drained, wait_until
 
-from ciphermq import sync
+from ciphermq import Outbox, Receipts, sync
 from ciphermq._common import limits
 from ciphermq.client.receiving.consuming.deliveries import BrokerDelivery
 from ciphermq.kombu import admission
@@ -146,6 +146,34 @@ def test_dead_letters_and_the_inbox_can_be_read(
     with sync.connect(broker.url, identity=deployment.identity("shop")) as shop:
         shop.sender("shop").send(OURS + b"direct")
     assert drained(reader, Queue("shop"), count=1) == [b"direct"]
+
+
+@pytest.mark.parametrize("way", ["consume", "get"])
+def test_an_ordinary_consumer_returns_receipts_but_none_for_what_it_refuses(
+    connect: Connect, broker: Broker, deployment: Deployment, tmp_path: Path, way: str
+) -> None:
+    queue = Queue(f"receipts-{way}")(connection := connect())
+    queue.declare()
+    often = Receipts(resend_after=0.02, max_attempts=None)
+    with (
+        sync.connect(broker.url, identity=deployment.identity("shop")) as shop,
+        Outbox(tmp_path / "outbox", identity=shop.identity, receipts=often) as outbox,
+    ):
+        task = outbox.add(OURS + b"task", to="shop", queue=queue.name) or ""
+        with shop.relay(outbox):
+            wait_until(lambda: broker.queue(queue.name)[0] >= 3)
+        refused = outbox.add(b"not from Kombu", to="shop", queue=queue.name) or ""
+        last = outbox.add(OURS + b"last", to="shop", queue=queue.name) or ""
+        with shop.relay(outbox):
+            found = drained(connection, queue, count=2) if way == "consume" else []
+            while len(found) < 2:
+                if (message := queue.get()) is not None:
+                    found.append(message.body)
+                    message.ack()
+            wait_until(lambda: outbox.state(last).status == "done")
+        assert found == [b"task", b"last"]
+        assert outbox.state(task).status == "done"
+        assert outbox.state(refused).status in ("waiting", "sent")
 
 
 # --- age ------------------------------------------------------------------------------------------

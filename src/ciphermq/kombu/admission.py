@@ -13,6 +13,7 @@ from typing import Any, Final, NamedTuple
 
 from ciphermq._common.clock import now_ms
 from ciphermq._common.telemetry import get_logger
+from ciphermq.client.receiving import settlements
 from ciphermq.client.receiving.messages import Message
 from ciphermq.client.receiving.runs import UnsealedBatch
 from ciphermq.errors import MalformedBatch
@@ -121,7 +122,9 @@ class MessageAdmission:
                 else:
                     return AdmittedMessage(message, head)
         self._log_refusal(reason, message.sender)
-        message.reject(reason)
+        # A receipt would speak for the queue that the message was signed for, which may be another.
+        refusal = settlements.reject(reason)._replace(receipt=False)
+        refusal.apply(message.settling, message.bits)
         return None
 
     def _log_refusal(self, reason: str, sender: str | None) -> None:

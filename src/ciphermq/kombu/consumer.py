@@ -21,10 +21,9 @@ from typing import Final, NamedTuple
 
 from ciphermq._common import limits
 from ciphermq.client.client import Client
-from ciphermq.client.receiving.fetching import unbatched_buffer
+from ciphermq.client.receiving.acks import stored_batch_id
 from ciphermq.client.receiving.messages import Message
 from ciphermq.client.receiving.receive_loop import ReceiveLoop
-from ciphermq.kombu import celery_hooks
 from ciphermq.kombu.admission import AdmittedMessage, MessageAdmission
 from ciphermq.kombu.prefetch import ChannelPrefetch
 from ciphermq.kombu.wakeup import Wakeup
@@ -44,11 +43,6 @@ def _key(message: Message) -> _Key:
     # A message is identified by its sender as well as its id, because senders choose their own ids.
     # Otherwise one sender's message could take the place of another sender's.
     return message.sender, message.id
-
-
-def _stored_batch_id(message: Message) -> bytes:
-    """Return the id of the batch in which the broker stores `message`."""
-    return (message.origin.carrier or message.origin).batch_id
 
 
 def _is_lost(message: Message) -> bool:
@@ -116,7 +110,7 @@ class QueueConsumer:
         self._steps = ReceiveLoop(
             self._source,
             client.arrivals(self._source, limits.PAYLOAD_IN_MEMORY, None),
-            unbatched_buffer(queue, client.requests.reply),
+            client.unbatched_buffer(queue, client.requests.reply),
             screen=admission.from_senders,
         )
         prefetch.add(self)
@@ -174,12 +168,12 @@ class QueueConsumer:
                 self.credit = max(0, self.credit - 1)
             if (former := self._forget(key)) is not None:
                 self._held[key] = message
-                if _stored_batch_id(former) != _stored_batch_id(message):
-                    former.ack()  # an Outbox has resent the message, so the broker has two copies
+                if stored_batch_id(former.origin) != stored_batch_id(message.origin):
+                    # An Outbox has resent the message, so the broker has two copies.
+                    former.settling.discard(former.bits)
                 else:
                     former.settling.drop(former.bits)
             elif key in self._acked:
-                self._receipt(message, rejected=False)
                 message.ack()
             elif self.cancelled:
                 message.release()
@@ -203,11 +197,6 @@ class QueueConsumer:
         # this queue. But the channel's prefetch limit is shared, and it may be another queue's
         # turn. So lower this queue's prefetch before settling.
         self._source.feed.set_prefetch(len(self._held) + self.credit)
-        # The sender's Outbox keeps a message until a receipt tells it that the message was handled.
-        # Queue the receipt before acking, so that the client can hold the ack back until the
-        # receipt is sent.
-        if answer in (Message.ack, Message.reject):
-            self._receipt(message, rejected=answer is Message.reject)
         answer(message)
         if answer is Message.ack:
             self._acked[key] = None
@@ -217,16 +206,6 @@ class QueueConsumer:
             self._source.wake()
         if self._prefetch.has_ready:
             self._wakeup.set()  # the prefetch limit now lets the application take another message
-
-    def _receipt(self, message: Message, *, rejected: bool) -> None:
-        """Tell the sender's Outbox that `message` was handled, if the sender asked for a receipt.
-
-        An Outbox resends a message whose receipt is late, and only a `TransactionalTask` has an
-        Inbox to drop the duplicate. So a program without such tasks sends no receipts.
-        """
-        note = self._source.on_settled
-        if message.origin.receipts and note is not None and celery_hooks.has_transactional_tasks():
-            note(message.origin, 1 << message.index, rejected)
 
     # --- prefetch.LimitedConsumer ---------------------------------------------------------------
 

@@ -20,7 +20,7 @@ from ciphermq.errors import OutboxFull
 from ciphermq.protocol import ids
 
 IF_WAITING: Final = "Is a relay running, and what does it log?"
-IF_SENT: Final = "Is a receiver running, with an Inbox and the right to publish receipts?"
+IF_SENT: Final = "Is a receiver running, with the right to publish receipts?"
 
 _COUNT_AFTER_MS: Final = 5000
 _MS_PER_DELAYED_ROW: Final = 50

@@ -153,7 +153,7 @@ class NumberListener(Protocol):
 
 OnSettled = Callable[["DeliveryInfo", Bitmap, bool], None]
 """A callback for settled messages whose sender wants a receipt. Its last argument is True if they
-were rejected, and False if the Inbox has committed them as done. Any thread may call it.
+were rejected, and False if they are done. Any thread may call it.
 """
 
 
@@ -452,17 +452,23 @@ class AckFlusher:
     def hold(self, settling: BatchAcks) -> None:
         """Start to track the ack state of a batch that has been delivered to this receiver."""
         self._held[id(settling)] = settling
-        if self.memory is not None:
+        if self._looks_for_twins(settling):
             self._by_batch[_batch_key(settling.origin)].append(settling)
 
-    def unacked(self, origin: DeliveryInfo) -> Bitmap:
+    def _looks_for_twins(self, settling: BatchAcks) -> bool:
+        return self.memory is not None or bool(settling.origin.receipts)
+
+    def unacked(self, origin: DeliveryInfo, *, in_other_copies: bool = False) -> Bitmap:
         """Return the messages of this batch that are still in flight from another delivery.
 
         These messages are unsettled, or their acks have not been flushed. Deliveries whose
-        connection has ended don't count.
+        connection has ended don't count. With `in_other_copies`, neither do deliveries of the copy
+        that `origin` describes: the broker stores a further copy each time that an Outbox resends.
         """
         bits = 0
         for settling in self._by_batch.get(_batch_key(origin), ()):
+            if in_other_copies and stored_batch_id(settling.origin) == stored_batch_id(origin):
+                continue
             if not settling.delivery.lost:
                 bits |= settling.open | settling.acked
         return bits
@@ -504,14 +510,12 @@ class AckFlusher:
             self.numbers.acked(origin, bits, stored=False)
 
     def receipt(self, origin: DeliveryInfo, bits: Bitmap, *, rejected: bool) -> None:
-        """Send a receipt if the sender wants one. A receiver without an Inbox sends none, because
-        it can't vouch that a message is durably done.
-        """
-        if origin.receipts and bits and self.memory is not None and self._on_settled is not None:
+        """Send a receipt if the sender wants one."""
+        if origin.receipts and bits and self._on_settled is not None:
             self._on_settled(origin, bits, rejected)
 
     def _stop_tracking(self, settling: BatchAcks) -> None:
-        if self._held.pop(id(settling), None) is None or self.memory is None:
+        if self._held.pop(id(settling), None) is None or not self._looks_for_twins(settling):
             return
         batch = _batch_key(settling.origin)
         self._by_batch[batch].remove(settling)
@@ -676,6 +680,11 @@ class AckFlusher:
 
 def _batch_key(origin: DeliveryInfo) -> BatchKey:
     return origin.queue, origin.sender, origin.batch_id
+
+
+def stored_batch_id(origin: DeliveryInfo) -> bytes:
+    """Return the id of the batch in which the broker stores these messages."""
+    return (origin.carrier or origin).batch_id
 
 
 def sightings_of(settled: Iterable[tuple[DeliveryInfo, Bitmap]]) -> list[Sighting]:

@@ -62,21 +62,28 @@ async def fetch(
     return arrivals
 
 
-def messages_of(arrivals: Sequence[UnsealedBatch], answer: Answer) -> list[Message]:
-    """Return all messages of the fetched batches. `answer` is the function that sends replies.
+def messages_of(arrivals: Sequence[UnsealedBatch], buffer: ReceiveBuffer) -> list[Message]:
+    """Return the messages of the fetched batches, except copies of those that were just handled.
 
-    Each ack is sent at once, since no later call would flush it.
+    `buffer` is a new `unbatched_buffer`, since no later call would flush the acks.
     """
-    buffer = unbatched_buffer("", answer)
     buffer.admit(arrivals)
     return list(iter(buffer.next_message, None))
 
 
-def unbatched_buffer(queue: str, answer: Answer) -> ReceiveBuffer:
+def unbatched_buffer(queue: str, answer: Answer, context: ClientContext) -> ReceiveBuffer:
     """Return a buffer without an Inbox that sends each ack at once."""
 
     def flush() -> None:
         buffer.flush_acks()
 
-    buffer = ReceiveBuffer(queue, None, None, flush, answer)
+    buffer = ReceiveBuffer(
+        queue,
+        None,
+        None,
+        flush,
+        answer,
+        on_settled=context.on_settled,
+        recently_done=context.recently_done,
+    )
     return buffer

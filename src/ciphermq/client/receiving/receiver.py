@@ -99,6 +99,7 @@ class Receiver:
             self._source.withdraw,
             gaps=self._gaps,
             on_settled=self._source.on_settled,
+            recently_done=self._source.recently_done,
             on_commit_error=self._source.fail,
         )
         self._steps = ReceiveLoop(

@@ -42,7 +42,7 @@ class WithReceipts(Feature):
     only_with = (
         *("backpressure", "competing", "crash-loops", "delays", "lost-batches", "lost-broker"),
         *("nacks", "new-keys", "plain-acks", "relays", "renewals", "short-dedup", "slow-handlers"),
-        *("retry-queues", "upkeep", "worker-pools"),
+        *("at-least-once", "retry-queues", "settlements", "upkeep", "worker-pools"),
     )
 
     def __init__(self, world: World) -> None:

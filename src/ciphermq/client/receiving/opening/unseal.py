@@ -28,7 +28,7 @@ from ciphermq.client.context import ClientContext
 from ciphermq.client.peer_keys.key_cache import KeyCache
 from ciphermq.client.receiving.acks import DeliveryInfo
 from ciphermq.client.receiving.consuming.deliveries import BrokerDelivery
-from ciphermq.client.receiving.opening.acceptance import EVERYTHING, Acceptance
+from ciphermq.client.receiving.opening.acceptance import EVERYTHING, Acceptance, named_queues
 from ciphermq.client.receiving.opening.group_keys import GROUP_RECORD_FRESH, GroupKeys, Postponed
 from ciphermq.client.receiving.opening.key_replacement import AwaitsNewCopy, KeyReplacement
 from ciphermq.client.receiving.opening.sender_gate import SenderGate
@@ -133,6 +133,8 @@ class Unsealer:
                     return None
                 await self._context.crls.learn_from(opened.messages, opened.header.sender)
                 arrival = _arrival(opened, delivery, queue)
+                if arrival.origin.receipts:
+                    delivery.ack_gate = self._context.ack_gate(arrival)
             too_large = acceptance.too_large(arrival.messages) & delivery.live
         except BatchError as error:
             if isinstance(error, BatchFromTheFuture | BatchExpired):
@@ -397,9 +399,12 @@ def _arrival(opened: OpenedBatch, delivery: BrokerDelivery, queue: str) -> Unsea
         # Messages with receipts lack sequence numbers only if they are delayed or can expire. A
         # relay marks delayed jobs as resent, but 2.0.0b6 did not, and its jobs may wait for a year.
         is_delayed = bool(numbering.receipts) and not (numbering.runs[0].first or header.expires_ms)
+        # Whoever reads a dead letter may only be inspecting it. A receipt would make the sender
+        # forget a message that was never handled.
+        is_dead_letter = queue.startswith(ids.DEAD_PREFIX) and queue not in named_queues(header)
         origin = msgspec.structs.replace(
             origin,
-            receipts=numbering.receipts,
+            receipts="" if is_dead_letter else numbering.receipts,
             stream=numbering.stream,
             first=numbering.runs[0].first,
             may_be_cancelled=is_delayed and origin.sender == origin.receiver,
