@@ -31,7 +31,7 @@ def dead_ids(broker: Broker, monkeypatch: pytest.MonkeyPatch) -> list[str]:
             bob.sender("bob").send_many(["x"] * size)
             with bob.receiver(limit=size) as messages:
                 for message in messages:
-                    message.reject(message.id)
+                    message.reject(f"reason-{len(ids)}")
                     ids.append(message.id)
         # Only a delivery rejoins the dead letters of a batch.
         with bob.receiver("dead.bob", limit=len(ids)) as messages:

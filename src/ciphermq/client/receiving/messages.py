@@ -274,12 +274,13 @@ class Message:
     def reject(self, reason: str = "rejected", detail: str = "") -> None:
         """Make the message a dead letter.
 
-        `reason` and `detail` are not sealed. The broker stores them and its operators read them, so
-        put nothing from the message into them.
+        In a service's handler, this rolls the transaction back, with the messages that it has sent.
 
         Args:
-            reason: A short code for the cause.
-            detail: An explanation. The broker keeps its first 512 characters.
+            reason: A short code for the broker, such as `unknown-card`: one word of up to 40
+                characters, with at most three digits. Other text goes to this process's log, and
+                the broker gets `rejected`.
+            detail: An explanation for this process's log. The broker doesn't get it.
 
         Raises:
             UsageError: `reason` or `detail` is not text. Nothing is settled.
@@ -430,11 +431,11 @@ class Batch(Sequence[Message]):
     def reject(self, reason: str = "rejected", detail: str = "") -> None:
         """Make all unsettled messages dead letters.
 
-        `reason` and `detail` are not sealed, so put nothing from the messages into them.
-
         Args:
-            reason: A short code for the cause.
-            detail: An explanation. The broker keeps its first 512 characters.
+            reason: A short code for the broker, such as `unknown-card`: one word of up to 40
+                characters, with at most three digits. Other text goes to this process's log, and
+                the broker gets `rejected`.
+            detail: An explanation for this process's log. The broker doesn't get it.
 
         Raises:
             UsageError: `reason` or `detail` is not text. Nothing is settled.

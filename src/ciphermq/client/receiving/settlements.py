@@ -6,18 +6,26 @@ The decision can then be made in one place and applied in another.
 from __future__ import annotations
 
 import enum
+import re
 from typing import Final, NamedTuple
 
 from ciphermq._common import arguments, limits
 from ciphermq._common.quantities import Seconds
+from ciphermq._common.telemetry import get_logger
 from ciphermq.client.receiving.acks import BatchAcks
 from ciphermq.errors import UsageError
+from ciphermq.protocol import bitmap, ids
 from ciphermq.protocol.bitmap import Bitmap
 
-_LONGEST_TEXT: Final = 1024
-"""The most characters of a reason or a detail that are sent. The broker keeps fewer, and a whole
-traceback might not fit in a frame.
+_SHORT_CODE: Final = re.compile(r"(?!(?:\D*\d){4})[A-Za-z][\w-]{0,39}", re.ASCII)
+"""The reasons that the broker gets. Other text can quote the payload, and so can a word with more
+than three digits, such as an account number.
 """
+
+_LONGEST_DETAIL: Final = 1024
+"""The most characters of a rejection's text that are logged, since it can quote a whole payload."""
+
+_log = get_logger("client")
 
 
 class Disposition(enum.Enum):
@@ -38,6 +46,7 @@ class Settlement(NamedTuple):
     delay: float | None = None
     reason: str = ""
     detail: str = ""
+    """The free text of a rejection, which never leaves the receiver."""
     receipt: bool = True
     """Whether a rejection is reported to a sender that asks for receipts."""
 
@@ -51,11 +60,24 @@ class Settlement(NamedTuple):
         elif self.action is Disposition.DISCARD:
             settling.discard(bits)
         elif self.action is Disposition.REJECT:
+            self._log_detail(settling, bits & settling.open & ~settling.committed)
             settling.nack(
                 bits, requeue=False, reason=self.reason, detail=self.detail, receipt=self.receipt
             )
         else:
             settling.requeue_later(bits, delay=self.delay, tried=self.action is Disposition.NACK)
+
+    def _log_detail(self, settling: BatchAcks, bits: Bitmap) -> None:
+        if self.detail and bits:
+            origin = settling.origin
+            _log.warning(
+                "a handler has explained its rejection",
+                sender=origin.sender,
+                message=ids.message_id(origin.batch_id, min(bitmap.indices(bits))),
+                messages=bits.bit_count(),
+                reason=self.reason,
+                detail=self.detail,
+            )
 
 
 ACK: Final = Settlement(Disposition.ACK)
@@ -73,10 +95,17 @@ def release(delay: Seconds | None = 0) -> Settlement:
 
 
 def reject(reason: str, detail: str = "") -> Settlement:
-    """Return the settlement that makes a dead letter. Raises `UsageError`."""
-    reason = arguments.text("reason", reason)[:_LONGEST_TEXT]
-    detail = arguments.text("detail", detail)[:_LONGEST_TEXT]
-    return Settlement(Disposition.REJECT, None, reason, detail)
+    """Return the settlement that makes a dead letter. Raises `UsageError`.
+
+    A `reason` that is no short code joins the detail. If we refused it, the handler would fail, and
+    its rejection would turn into retries.
+    """
+    reason = arguments.text("reason", reason)
+    detail = arguments.text("detail", detail)
+    if not _SHORT_CODE.fullmatch(reason):
+        detail = ": ".join(filter(None, (reason, detail)))
+        reason = "rejected"
+    return Settlement(Disposition.REJECT, None, reason, detail[:_LONGEST_DETAIL])
 
 
 def _checked(delay: Seconds | None) -> float | None:

@@ -13,7 +13,7 @@ from ciphermq.client.outbox.options import SendOptions
 from ciphermq.client.receiving import settlements
 from ciphermq.client.receiving.opening.acceptance import Acceptance
 from ciphermq.client.receiving.settlements import Disposition, Settlement
-from ciphermq.errors import Requeue, SenderNotAllowed, UsageError
+from ciphermq.errors import NotForThisReceiver, Requeue, SenderNotAllowed, UsageError
 from ciphermq.protocol import ids
 from ciphermq.service.handlers import HandlerDefinition
 from ciphermq.service.service import Service, encoded_message
@@ -263,7 +263,8 @@ class InlineDispatcher:
         sent = delivery.send.sent
         name = delivery.service.name
         if name not in sent.to and not any("/" in each for each in sent.to):
-            return settlements.reject(f"its `to` doesn't name {name!r}, which can't open it")
+            detail = f"its `to` doesn't name {name!r}, which can't open it"
+            return settlements.reject(NotForThisReceiver.code, detail)
         accepted = Acceptance.of(None, delivery.handler.senders, None)
         members = (arguments.names(it, self._groups.get(it, ())) for it in accepted.groups)
         if accepted.accepts_client(sent.sender) or any(sent.sender in each for each in members):

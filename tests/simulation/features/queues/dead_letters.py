@@ -55,6 +55,10 @@ class FailedAttempts:
     wrong_details: list[str] = field(default_factory=list)
 
 
+def _reason_of(sent: Sent) -> str:
+    return f"own-{sent.number % 1000}"
+
+
 class DeadLettering(Feature):
     share = 0.13
     faults = ("crash-after-a-move",)
@@ -95,7 +99,7 @@ class DeadLettering(Feature):
         elif self.chance(0.7 if message.origin.batch_id == self._rejected_batch else 0.15):
             self._record.rejected.add(sent.number)
             self._rejected_batch = message.origin.batch_id
-            message.reject(detail=str(sent.number))
+            message.reject(_reason_of(sent), str(sent.number))
             self.world.happened("rejects", str(sent))
         else:
             return False
@@ -131,8 +135,9 @@ class DeadLettering(Feature):
             sent = self.world.ledger.origin(Handled.payload_of(message))
             if sent is not None and (dead := message.dead) is not None:
                 self._record.reasons[sent.number] = dead.reason
-                if dead.reason == "rejected" and dead.detail not in ("", str(sent.number)):
-                    self._record.wrong_details.append(f"{sent} has the detail {dead.detail!r}")
+                is_own = dead.reason.startswith("own-")
+                if (is_own and dead.reason != _reason_of(sent)) or dead.detail == str(sent.number):
+                    self._record.wrong_details.append(f"{sent} is dead with {dead!r}")
             message.release()
         self.world.timeline.counts["dead letters read"] += len(messages)
         return len(messages)
@@ -180,7 +185,7 @@ def a_dead_letter_has_its_true_reason(ledger: Ledger) -> Iterator[str]:
     for number, reason in record.reasons.items():
         nacks = record.nacks[number]
         if (reason == "tries" and nacks < record.most) or (
-            reason == "rejected" and number not in record.rejected
+            reason.startswith(("rejected", "own-")) and number not in record.rejected
         ):
             yield f"{ledger.sent[number]} died as {reason!r} after {nacks} of {record.most} nacks"
 

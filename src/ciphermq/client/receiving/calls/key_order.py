@@ -256,7 +256,7 @@ class KeyOrder:
                 **handling.names_of(message),
                 exc_info=error,
             )
-            message.reject("key", "the receiver's key function failed")
+            message.reject("key")
             self._unkeyed = None
 
     def _start(self, taken: KeyedMessage) -> HandlerCall | None:
@@ -336,8 +336,8 @@ class KeyOrder:
         message = waiting.message
         if (rejection := self._rejection(message)) is None or message.settling.delivery.lost:
             return False
-        failures = self._failures.pop(identity_of(message))
-        message.reject(rejection.reason, f"failed {failures} times")
+        del self._failures[identity_of(message)]
+        message.reject(rejection.reason)
         self._free_after_reject(waiting.key)
         return True
 

@@ -340,13 +340,16 @@ class BrokerDelivery:
             consumer.settled(self, bits.bit_count())
 
     def nack(self, bits: Bitmap, *, requeue: bool, reason: str = "", detail: str = "") -> None:
-        """Return these messages to the queue, or dead-letter them."""
+        """Return these messages to the queue, or dead-letter them.
+
+        The broker doesn't get `detail`, which can quote a payload.
+        """
         bits &= self.live
         if bits:
             self.live ^= bits
             self._nacked = True
             self._consumer.connection.nack(
-                self.tag, self._encoded(bits), requeue=requeue, reason=reason, detail=detail
+                self.tag, self._encoded(bits), requeue=requeue, reason=reason
             )
             self._consumer.settled(self, bits.bit_count())
 
