@@ -29,6 +29,7 @@ from bench.topics import (
     peers,
     proxy,
     queue,
+    ready_made,
     relay,
     requests,
     sealing,
@@ -84,6 +85,7 @@ TOPICS: Final = {
     "backlog": Topic(backlog, "some minutes"),
     "steady": Topic(steady, "nine minutes for each million", ("messages",)),
     "one-x": Topic(v1, "a minute or two", ("messages",)),
+    "ready-made": Topic(ready_made, "two minutes", ("messages", "rounds", "beside")),
     "cluster": Topic(cluster, "two minutes"),
     "catalogs": Topic(catalogs, "a minute or two"),
     "transactions": Topic(
@@ -171,6 +173,7 @@ def main() -> None:
     clients.add_options(parser)
     everyday.add_options(parser)
     peers.add_options(parser)
+    ready_made.add_options(parser)
     tables.add_options(parser)
     transactions.add_options(parser)
     parser.add_argument("--directory", type=Path, help="where to work: its disk is measured too")

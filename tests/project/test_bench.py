@@ -68,8 +68,8 @@ def running(
                 process.communicate()
 
 
-def bench(topic: str, messages: int, directory: Path) -> dict[str, Any]:
-    with running(topic, messages, directory) as process:
+def bench(topic: str, messages: int, directory: Path, *words: str) -> dict[str, Any]:
+    with running(topic, messages, directory, *words) as process:
         said, complaints = process.communicate(timeout=200)
     assert process.returncode == 0, complaints
     (line,) = said.splitlines()
@@ -287,6 +287,13 @@ def test_the_everyday_benchmark_fills_each_row(
 def test_a_small_benchmark_prints_the_table_of_the_manual(topic: str, tmp_path: Path) -> None:
     required_binaries()
     assert "| --- |" in report(bench(topic, 20, tmp_path))
+
+
+@pytest.mark.soak
+def test_the_ready_made_programs_are_timed_beside_another_source(tmp_path: Path) -> None:
+    found = bench("ready-made", 20, tmp_path, "--beside", str(ROOT / "src"))
+    assert [each["received_per_second"] > 0 for each in found["results"]] == [True, True]
+    assert "| --- |" in report(found)
 
 
 def test_ciphermq_as_a_peer_reports_every_metric(tmp_path: Path) -> None:

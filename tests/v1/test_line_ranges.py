@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import os
-import shlex
 from contextlib import closing
 from itertools import takewhile
 from pathlib import Path
@@ -19,7 +18,6 @@ from ciphermq.cli.messages import lines as input_lines
 from ciphermq.cli.messages.input import Input
 from ciphermq.errors import UsageError
 from ciphermq.v1.cli import texts as v1_texts
-from ciphermq.v1.cli.sender_run import command_for_rest
 from ciphermq.v1.cli.texts import read_texts
 from ciphermq.v1.programs.sending.line_ranges import LineRange, LineRanges, thousands_warnings
 from ciphermq.v1.programs.sending.unsent_lines import UnsentLines
@@ -155,7 +153,7 @@ def test_the_selected_lines_are_read_however_the_file_was_saved(
 
 
 @given(ranges=line_ranges, data=st.data())
-def test_printed_commands_complete_the_lines_after_any_stops_and_refusals(
+def test_named_ranges_complete_the_lines_after_any_stops_and_refusals(
     file: Path, ranges: list[LineRange], data: st.DataObject
 ) -> None:
     file.write_text("".join(f"{number}\n" for number in NUMBERS))
@@ -163,20 +161,19 @@ def test_printed_commands_complete_the_lines_after_any_stops_and_refusals(
     typed = str(LineRanges(ranges))
     for _ in range(data.draw(st.integers(1, 5))):
         selected = LineRanges.parse([typed])
-        unsent = UnsentLines(["ann"], lambda *_, **__: None, selected)
+        named: dict[str, list[LineRange]] = {}
+        unsent = UnsentLines(["ann"], lambda *_, named=named, **said: named.update(said), selected)
         stop = data.draw(st.integers(0, LAST))
         refused = data.draw(st.sets(st.integers(1, LAST)))
         for number in takewhile(stop.__ge__, selected):
-            unsent.stopped_at = number + 1
             if number in refused:
                 unsent.add("ann", number)
             else:
                 stored.append(number)
-        if not (rest := unsent.safe_to_resend()):
+        unsent.report(stop + 1)
+        if not named:
             break
-        with closing(Input(str(file))) as source:
-            *_, typed, name = shlex.split(command_for_rest(source, [], rest))
-        assert name == str(file)
+        typed = str(LineRanges(named["not_stored"]))
     else:
         stored += map(int, read(file, typed))
     assert sorted(stored) == numbers_in(ranges)

@@ -326,7 +326,7 @@ async def test_a_saved_key_counts_as_the_first_key_of_a_run(server: Server, star
 async def test_keys_are_checked_within_a_file(
     server: Server, start: Start, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(sender, "_PORTION", 10)
+    monkeypatch.setattr(sender, "PORTION", 10)
     run = await start()
     run.on["acknowledged"] = lambda: server.keys.update(ann=OTHER)
     with pytest.raises(PinnedKeyChanged):

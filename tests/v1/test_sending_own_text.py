@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import os
 import re
 import subprocess
 import sys
+import time
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -43,6 +45,7 @@ def received(deployment: ClassicDeployment, generation: str, count: int) -> list
 def send(deployment: ClassicDeployment, generation: str, content: bytes, *words: str) -> int:
     """Send a file with this content, and return the exit status."""
     (file := deployment.directory / "input.txt").write_bytes(content)
+    os.utime(file, (0, time.time() - 10))  # a last line without its end counts once it is quiet
     return run(["sender", str(file), "-c", str(deployment.file(generation, "sender")), *words])
 
 
@@ -54,7 +57,7 @@ def test_each_line_arrives_as_it_was_typed(deployment: ClassicDeployment, genera
     assert received(deployment, generation, len(texts)) == texts
 
 
-def test_the_sender_stops_at_a_line_that_it_cannot_send(
+def test_the_sender_passes_a_line_that_it_cannot_send(
     deployment: ClassicDeployment, capsys: Capture
 ) -> None:
     start_receiver(deployment, "1.5")
@@ -62,8 +65,8 @@ def test_the_sender_stops_at_a_line_that_it_cannot_send(
         assert send(deployment, "1.5", b"first\n" + line + b"\nthird\n") == 2
         out, err = capsys.readouterr()
         assert "line 2 " in err
-        assert out.count("Encrypted message") == out.count("Server ACK received") == 1
-    assert received(deployment, "1.5", 2) == ["first", "first"]
+        assert out.count("Encrypted message") == out.count("Server ACK received") == 2
+    assert received(deployment, "1.5", 4) == ["first", "third"] * 2
 
 
 def test_every_over_long_line_is_refused_with_the_same_limit(
@@ -71,9 +74,9 @@ def test_every_over_long_line_is_refused_with_the_same_limit(
 ) -> None:
     start_receiver(deployment, "1.5")
     for size in (MAX_V1_TEXT + 1, LONGEST_PAYLOAD + 1):
-        assert send(deployment, "1.5", b"first\n" + b"x" * size) == 2
+        assert send(deployment, "1.5", b"%d\n" % size + b"x" * size) == 2
         error = capsys.readouterr().err.splitlines()[-1]
-        assert re.findall(r"\d+ ", error) == ["2 ", f"{MAX_V1_TEXT} "]
+        assert re.search(f"line 2 .* {MAX_V1_TEXT} bytes", error)
 
 
 def test_the_advice_for_utf_16_names_no_option_that_the_sender_lacks(

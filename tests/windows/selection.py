@@ -28,6 +28,7 @@ SELECTION = (
     # Files
     "tests/common/test_file_names.py",
     "tests/server/journal/test_journal_roundtrip.py",
+    "tests/v1/test_file_lines.py",
     # Refusals, names and encodings
     "tests/system/test_names_on_windows.py",
     "tests/system/test_powershell_text.py",

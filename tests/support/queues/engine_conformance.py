@@ -260,6 +260,17 @@ class EngineConformance:
             await publish(engine, other)
         assert engine.queue("q").batches == 1
 
+    async def test_a_conflict_is_raised_only_once_the_first_batch_is_stored(
+        self, engine: Engine
+    ) -> None:
+        if not engine.guarantees.dedup:
+            return
+        sent = batch()
+        first = asyncio.ensure_future(engine.publish(sent))
+        with pytest.raises(ConflictingDuplicate):
+            await engine.publish(batch(batch_id=sent.header.batch_id, filler=8))
+        assert first.done()
+
     async def test_a_refusal_is_raised_by_the_awaitable_and_not_by_the_call(
         self, engine: Engine
     ) -> None:

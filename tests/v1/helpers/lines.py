@@ -31,6 +31,7 @@ commands: st.SearchStrategy[Command] = st.one_of(
     st.builds(speech.V1Ack, ids),
     st.builds(speech.V1Resend, ids),
     st.builds(speech.RegisterKey, base64s, st.none() | words),
+    st.builds(speech.KeepOrder),
     st.builds(speech.GetKey, phrases),
     st.builds(speech.RegisterSignedKey, base64s),
     st.builds(speech.GetSignedKey, phrases),

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import random
 import ssl
 from collections import Counter
 from collections.abc import AsyncIterator
@@ -16,8 +17,10 @@ import pytest
 from nacl import bindings
 
 from ciphermq._common import limits
-from ciphermq.errors import Unfinished
+from ciphermq.errors import QueueFull, Unfinished
 from ciphermq.protocol.topology import QueueSpec
+from ciphermq.v1.cli.file_lines import FileLines
+from ciphermq.v1.cli.position import Destinations, PositionFiles
 from ciphermq.v1.client_settings import SenderFile
 from ciphermq.v1.programs.key_files import ReceiverKeyFiles
 from ciphermq.v1.programs.peer import V1Peer, dialect_of
@@ -45,7 +48,9 @@ def numbered(count: int) -> list[str]:
 class Run:
     """A sender with a file like the guide's, and a record of what it has reported."""
 
-    def __init__(self, place: Place, directory: Path, **sections: Any) -> None:
+    def __init__(
+        self, place: Place, directory: Path, *, follows: bool = False, **sections: Any
+    ) -> None:
         file = SenderFile(
             server_address=place.host,
             server_port=place.port,
@@ -63,7 +68,10 @@ class Run:
         )
         keys = ReceiverKeyFiles(directory, file.generation, accept_new=False)
         dialect = dialect_of(file, None, v1_5=False)
-        self.program = V1Sender(file, V1Peer.of(file), keys, dialect, self._say, count=30)
+        self.program = V1Sender(
+            file, V1Peer.of(file), keys, dialect, self._say, count=30, follows=follows
+        )
+        self._destinations = Destinations.of(file, "alice", self.program.id_form)
         self.events: Counter[str] = Counter()
         self.most_in_flight = 0
         self.sealed_past_a_refusal = 0
@@ -85,6 +93,13 @@ class Run:
             yield [text.encode() for text in texts]
 
         await self.program.run(portions())
+
+    async def send_file(self, path: Path) -> None:
+        positions = PositionFiles(path.with_name("config.json"))
+        with positions.locked(str(path)):
+            lines = FileLines(str(path), positions, lambda *_, **__: None)
+            await lines.begin(self._destinations)
+            await self.program.run_resumable(lines, "the same command")
 
 
 class DiscardingReceiver(Receiver):
@@ -269,3 +284,38 @@ async def test_a_queue_that_stays_full_ends_the_run_about_as_soon_as_with_pauses
         await run.send(numbered(300))
     assert 6 < sum(pauses) < 7
     assert run.sealed_past_a_refusal == 0
+
+
+@pytest.mark.parametrize(
+    "sections", [OWN_SECTION, {}, {"sender": {"max_inflight": 50}}], ids=["full", "1.4.0", "1.5"]
+)
+@pytest.mark.parametrize("follows", [False, True])
+async def test_no_line_of_a_file_overtakes_a_refused_one(
+    rig: V1Rig,
+    tmp_path: Path,
+    pauses: list[float],
+    monkeypatch: pytest.MonkeyPatch,
+    *,
+    sections: dict[str, Any],
+    follows: bool,
+) -> None:
+    """The queue is full for single messages, and once for longer than the sender's attempts."""
+    engine, chance = rig.broker.server.context.engine, random.Random(1)
+    publish, stored, outage = engine.publish, [], iter(range(20))
+
+    def publish_unless_full(request: Any) -> Any:
+        if chance.random() < 0.03 or (len(stored) == 230 and next(outage, None) is not None):
+            raise QueueFull("the queue is full")
+        stored.append(json.loads(bytes(request.sealed)))
+        return publish(request)
+
+    monkeypatch.setattr(engine, "publish", publish_unless_full)
+    (file := tmp_path / "lines").write_text("".join(f"{line}\n" for line in numbered(260)))
+    runs = 0
+    while len(stored) < 260:
+        runs += 1
+        with suppress(Unfinished):
+            await Run(rig.place("alice"), tmp_path, follows=follows, **sections).send_file(file)
+    version = "1.5" if "sender" in sections else "1.4.0"
+    assert [open_message(version, PRIVATE, each) for each in stored] == numbered(260)
+    assert (runs == 1) == follows

@@ -34,8 +34,8 @@ LINES: dict[type, str] = {
     messages.RegisterSignedKey: "register_signed_key AAAA",
     messages.GetSignedKey: "get_signed_key alice",
 }
-CONNECTION_ONLY = {messages.V1Ack}
-"""An ack concerns only the deliveries of its own connection."""
+CONNECTION_ONLY = {messages.V1Ack, messages.KeepOrder}
+"""These concern only the deliveries and publishes of their own connection."""
 
 
 def test_every_command_is_listed() -> None:

@@ -182,8 +182,12 @@ class Broker:
                 f"client {client!r} published batch {batch_id:032x} before, with other bytes; "
                 "a changed batch needs an id of its own"
             )
-        seq = self._publishing.get((client, batch_id), 0)
+        seq = self.awaited_record(client, batch_id)
         return Accepted(seq, seq, 0, duplicate=True)
+
+    def awaited_record(self, client: str, batch_id: int) -> int:
+        """Return the number of a published batch's record if it is not durable yet, or else 0."""
+        return self._publishing.get((client, batch_id), 0)
 
     def _stored_chunk(self, client: str, header: Header, batch_id: int, size: int) -> int:
         """Return the batch's sequence number if it is an already stored part of a large payload.

@@ -25,6 +25,7 @@ from ciphermq.v1.protocol.messages import (
     InvalidBatchReply,
     InvalidCommand,
     InvalidMessageReply,
+    KeepOrder,
     MessageReply,
     PublicKeyReply,
     RegisterKey,
@@ -151,6 +152,7 @@ RULES: Final[Mapping[bytes, V1CommandRule]] = {
     b"fetch": V1CommandRule(V1Fetch, (_REST,), FixedReply.MISSING_QUEUE),
     b"ack": V1CommandRule(V1Ack, (_ID,), FixedReply.MISSING_MESSAGE_ID),
     b"resend": V1CommandRule(V1Resend, (_ID,), FixedReply.MISSING_MESSAGE_ID),
+    b"keep_order": V1CommandRule(KeepOrder, (), FixedReply.UNKNOWN_COMMAND),
     b"register_key": _REGISTER_KEY,
     b"register_public_key": _REGISTER_KEY,
     b"get_key": _GET_KEY,
@@ -180,6 +182,8 @@ def decode_command(line: bytes) -> Command | InvalidCommand:
     rule = RULES.get(verb)
     if rule is None:
         return InvalidCommand(FixedReply.UNKNOWN_COMMAND)
+    if rule.command is KeepOrder:  # the only command without arguments
+        return InvalidCommand(rule.missing) if rest.strip(b" ") else KeepOrder()
     words = rest.split(b" ", len(rule.words) - 1)
     words[-1] = words[-1].strip(b" ")
     if len(words) < len(rule.words) or not all(

@@ -9,6 +9,7 @@ command is followed by its possible replies. Q is a queue, X an exchange and B64
     publish X KEY JSON          ACK ID · Invalid message format: … · Missing parameters
     publish_batch X KEY [JSON,…]  for each: ACK ID or Error: … for message ID;
                                 Invalid batch format: … · Missing parameters
+    keep_order                  Order kept
     consume Q                   Subscribed to queue · Missing queue name
     fetch Q                     Message: ID JSON · No messages · Missing queue name
     ack ID                      ACK_CONFIRMED ID · Missing message ID
@@ -26,6 +27,7 @@ its replies. A `\\r` before the `\\n` is ignored.
 from __future__ import annotations
 
 from enum import StrEnum
+from typing import Final
 
 import msgspec
 
@@ -104,6 +106,10 @@ class RegisterKey(msgspec.Struct, frozen=True):
     own key."""
 
 
+class KeepOrder(msgspec.Struct, frozen=True):
+    """The command ``keep_order``: no later publish of this connection overtakes a refused one."""
+
+
 class GetKey(msgspec.Struct, frozen=True):
     """The command ``get_public_key CLIENT``, or the older ``get_key CLIENT``."""
 
@@ -125,6 +131,10 @@ class GetSignedKey(msgspec.Struct, frozen=True):
 # --- from the server --------------------------------------------------------------------------
 
 
+PUBLISHED_BEFORE: Final = "this message_id was published before, with other content"
+"""The reason of an error, which the server gives only once the earlier message is durable."""
+
+
 class FixedReply(StrEnum):
     """Replies with a fixed text."""
 
@@ -136,6 +146,7 @@ class FixedReply(StrEnum):
     RESEND_REQUESTED = "Resend requested"
     RESEND_UNAUTHORISED = "Unauthorized resend request"
     MESSAGE_NOT_FOUND = "Message ID not found"
+    ORDER_KEPT = "Order kept"
     KEY_REGISTERED = "Public key registered"
     KEY_NOT_FOUND = "Public key not found"
     MISSING_QUEUE = "Missing queue name"
@@ -217,6 +228,7 @@ Command = (
     | V1Fetch
     | V1Ack
     | V1Resend
+    | KeepOrder
     | RegisterKey
     | GetKey
     | RegisterSignedKey

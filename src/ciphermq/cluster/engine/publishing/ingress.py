@@ -152,8 +152,8 @@ class ClientIngress:
     async def _duplicate(
         self, publish: PublishRequest, mark: bytes, first: bytes, task: asyncio.Task[Published]
     ) -> Published:
+        await shield(task)  # a conflict says that the first batch is stored, so it must be
         _check_same(publish, mark == first)
-        await shield(task)
         return Published(duplicate=True, queues=0)
 
     async def _publish(
