@@ -138,6 +138,8 @@ def test_an_unknown_setting_is_reported_and_ignored(tmp_path: Path) -> None:
         ({"sender": {"max_inflight": 0}}, "sender.max_inflight = 0: "),
         ({"sender": {"message": {"extra_fields": {"a": []}}}}, "sender.message.extra_fields.a = "),
         ({"logging": LOGGING | {"rotation": "weekly"}}, 'logging.rotation = "weekly": '),
+        ({"allow_unsigned": "false"}, 'allow_unsigned = "false": '),
+        ({"allow_unsigned": ["*"]}, 'allow_unsigned[0] = "*": '),
         ({"one_x": {"dialect": "1.4"}}, 'one_x.dialect = "1.4": '),
     ],
 )
@@ -159,6 +161,11 @@ def test_a_missing_setting_is_named(tmp_path: Path) -> None:
     assert str(caught.value) == (
         f"{path}: queue_name is missing; allowed: one word of at most 255 characters (and 1 more)"
     )
+
+
+def test_an_empty_list_of_senders_does_not_mean_all_clients(tmp_path: Path) -> None:
+    with pytest.raises(ConfigError, match=r"senders = \[\]"):
+        load_client_file(write(tmp_path, OLDEST | {"senders": []}), ReceiverFile)
 
 
 @pytest.mark.parametrize("text", ["", "[1]", "{", '{"a": NaN}{'])

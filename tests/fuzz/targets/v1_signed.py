@@ -21,7 +21,7 @@ from ciphermq.v1.programs.opening import MessageOpener
 from ciphermq.v1.programs.record import ReceivedFile
 from ciphermq.v1.protocol.messages import MessageReply
 from ciphermq.v1.signing import records
-from ciphermq.v1.signing.credentials import Credentials
+from ciphermq.v1.signing.credentials import V1Credentials
 from fuzz.outcome import no_refusal
 from fuzz.targets._pki import at
 from v1.helpers.signed_vectors import KEY, SENDER, VECTORS, receiver_of
@@ -34,7 +34,7 @@ _REAL = VECTORS["messages"][0]
 
 
 @cache
-def _receiver() -> tuple[Credentials, MessageOpener]:
+def _receiver() -> tuple[V1Credentials, MessageOpener]:
     directory = Path(tempfile.mkdtemp())
     atexit.register(shutil.rmtree, directory, ignore_errors=True)
     record = ReceivedFile(directory / "received.jsonl")

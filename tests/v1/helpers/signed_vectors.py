@@ -14,7 +14,7 @@ from ciphermq.v1.keys import V1Key
 from ciphermq.v1.message import Dialect
 from ciphermq.v1.programs.opening import MessageOpener
 from ciphermq.v1.programs.record import ReceivedFile
-from ciphermq.v1.signing.credentials import Credentials
+from ciphermq.v1.signing.credentials import V1Credentials
 from support.security.sealing import DeterministicSigner
 
 VECTORS = json.loads((Path(__file__).parents[2] / "vectors/v1_signed.json").read_bytes())
@@ -25,7 +25,7 @@ SENDER = DeterministicSigner(
 )
 
 
-def receiver_of(record: ReceivedFile, seal: str) -> tuple[Credentials, MessageOpener]:
+def receiver_of(record: ReceivedFile, seal: str) -> tuple[V1Credentials, MessageOpener]:
     """Put the vectors' CA beside `record`, and return what verifies keys, and messages."""
     directory = record.path.parent
     for name in ("ca.crt", "crl.pem"):
@@ -39,6 +39,6 @@ def receiver_of(record: ReceivedFile, seal: str) -> tuple[Credentials, MessageOp
         queue_name="q",
         tls={"certificate_path": directory / "ca.crt", **own},
     )
-    credentials, dialect = Credentials(file), Dialect(SessionSeal(seal))
+    credentials, dialect = V1Credentials(file), Dialect(SessionSeal(seal))
     opener = MessageOpener(file, "receiver_1", credentials, KEY, dialect, record)
     return credentials, opener

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import json
+import shutil
+from collections.abc import AsyncIterator
 from pathlib import Path
 
 import pytest
@@ -19,6 +21,10 @@ from ciphermq.v1.programs.peer import V1Peer
 from ciphermq.v1.programs.receiver import V1Receiver
 from ciphermq.v1.programs.record import ReceivedFile
 from ciphermq.v1.programs.sender import V1Sender
+from support.queues.broker import running_broker
+from support.queues.deployment import Deployment
+from support.queues.engines import Engine
+from support.queues.server_rig import Rig
 from support.waiting import until_async
 from v1.helpers.signing import signed_key
 from v1.helpers.v1_rig import V1Rig
@@ -27,6 +33,21 @@ pytestmark = pytest.mark.both_engines
 
 KEY, OTHER_KEY = V1Key(bytes(range(32))), V1Key(bytes(range(1, 33)))
 DIALECT = Dialect(SessionSeal.V1_4)
+
+
+@pytest.fixture
+async def v1_rig(deployment: Deployment, engine: Engine, tmp_path: Path) -> AsyncIterator[V1Rig]:
+    async with running_broker(
+        deployment,
+        on=engine,
+        storage={"directory": tmp_path / "data"},
+        one_x={"enabled": True},
+        access={"allow_all": True},
+    ) as broker:
+        rig = V1Rig(Rig(deployment, broker))
+        yield rig
+        for lines in rig.open:
+            await lines.close()
 
 
 def settings(rig: V1Rig, name: str) -> dict:
@@ -46,10 +67,12 @@ async def send_samples(rig: V1Rig, directory: Path, count: int) -> None:
     await V1Sender(file, V1Peer.of(file), keys, DIALECT, lambda *_, **__: None, count=count).run()
 
 
-async def library_client(rig: V1Rig, name: str, section: str) -> Client:
-    home = rig.rig.deployment.identity(name)
+async def library_client(rig: V1Rig, name: str, directory: Path) -> Client:
+    """Connect with a copy of the identity, which exchanges messages of 1.x."""
+    home = shutil.copytree(rig.rig.deployment.identity(name), directory / name)
+    V1Key.create(home / "one_x")
     with (home / "identity.toml").open("a") as file:
-        file.write(f'\n[one_x]\ndialect = "ciphermq-1.4"\n{section}')
+        file.write('\n[one_x]\nenabled = true\ndialect = "ciphermq-1.4"\n')
     return await connect(f"cmq://localhost:{rig.broker.port}", identity=home)
 
 
@@ -77,7 +100,7 @@ async def test_the_receiver_accepts_the_sender_and_the_library(
         running = asyncio.create_task(receiver.run())
         await until_async(lambda: running.done() or "subscribed" in events)
         await send_samples(v1_rig, tmp_path, 3)
-        async with await library_client(v1_rig, "alice", "") as alice:
+        async with await library_client(v1_rig, "alice", tmp_path) as alice:
             alice.identity.trust.trust_v1("bob", bytes.fromhex(fingerprint(KEY.public_key)))
             for _ in range(2):
                 await alice.v1.send("bob", "routed", exchange="x", routing_key="k")
@@ -91,8 +114,7 @@ async def test_the_receiver_accepts_the_sender_and_the_library(
 
 
 async def test_the_sender_accepts_the_librarys_key(v1_rig: V1Rig, tmp_path: Path) -> None:
-    V1Key.create(v1_rig.rig.deployment.identity("bob") / "one_x")
-    async with await library_client(v1_rig, "bob", "enabled = true") as bob:
+    async with await library_client(v1_rig, "bob", tmp_path) as bob:
         await bob.v1.register_key()
         await (await v1_rig.peer("bob")).set_up()
         await send_samples(v1_rig, tmp_path, 2)

@@ -27,7 +27,7 @@ from ciphermq.v1.programs.record import ReceivedFile, ReceivedMessage
 from ciphermq.v1.protocol.messages import MessageReply
 from ciphermq.v1.seal import open_message
 from ciphermq.v1.signing import records
-from ciphermq.v1.signing.credentials import Credentials
+from ciphermq.v1.signing.credentials import V1Credentials
 from ciphermq.v1.signing.records import SessionBody
 from ciphermq.v1.signing.sessions import ReceivingSession
 
@@ -46,7 +46,7 @@ class MessageOpener:
         self,
         file: ReceiverFile,
         client: str,
-        credentials: Credentials,
+        credentials: V1Credentials,
         key: V1Key,
         dialect: v1.Dialect,
         record: ReceivedFile,

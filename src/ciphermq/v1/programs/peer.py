@@ -25,7 +25,7 @@ from ciphermq.v1.message import Dialect
 from ciphermq.v1.protocol import messages
 from ciphermq.v1.protocol.codec import show_reply
 from ciphermq.v1.protocol.messages import Command
-from ciphermq.v1.signing.credentials import Credentials
+from ciphermq.v1.signing.credentials import V1Credentials
 from ciphermq.v1.tls import v1_client_context
 
 LOCALHOST: Final = "localhost"
@@ -54,7 +54,7 @@ class V1Peer:
     server_names: ServerNames
     read_context: Callable[[], ssl.SSLContext]
     """A function that builds a new TLS context from the current files."""
-    credentials: Credentials
+    credentials: V1Credentials
 
     @classmethod
     def of(cls, file: ClientFile) -> V1Peer:
@@ -89,7 +89,7 @@ class V1Peer:
             read_context(),
             server_names,
             read_context,
-            Credentials(file),
+            V1Credentials(file),
         )
 
     async def connect(self, limit: float) -> V1ClientConnection:

@@ -51,7 +51,7 @@ T = TypeVar("T")
 _log = get_logger("client")
 
 
-class Credentials:
+class V1Credentials:
     """The signer and the trusted CAs of one program, as their files were at the last `refresh`.
 
     Methods raise `IdentityError` if a file that they need has been unusable since the start.
