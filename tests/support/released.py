@@ -1,8 +1,8 @@
 """The code of the released commits, to run beside the current code with the same packages.
 
-Each fixture gives a `src` folder for PYTHONPATH::
+`source_of` and the fixture `previous_release` give a `src` folder for PYTHONPATH::
 
-    subprocess.run([sys.executable, "-m", "ciphermq", ...], env=environment(release_b1))
+    subprocess.run([sys.executable, "-m", "ciphermq", ...], env=environment(previous_release))
 
 Without the repository's history there is no such code, so the test is skipped. In CI it fails.
 """
@@ -10,7 +10,6 @@ Without the repository's history there is no such code, so the test is skipped. 
 from __future__ import annotations
 
 import os
-import shutil
 import subprocess
 import sys
 from pathlib import Path
@@ -68,13 +67,7 @@ def _unpack(commit: str, directory: Path) -> Path:
         pytest.skip(why)
     source.parent.mkdir(exist_ok=True)
     subprocess.run(["tar", "-x", "-C", source.parent], input=archive.stdout, check=True)
-    if commit == RELEASED:
-        # That release logs through structlog, which is not installed. The next release won't need
-        # it.
-        logger = _unpack(RELEASE_B1, directory) / "ciphermq/telemetry"
-        for module in ("logger.py", "record.py"):
-            shutil.copy(logger / module, source / "ciphermq/telemetry")
-    if commit in (RELEASED, RELEASE_B1, RELEASE_B2) and Path(sys.prefix).name == "lowest":
+    if commit in (RELEASE_B1, RELEASE_B2) and Path(sys.prefix).name == "lowest":
         # These releases need a newer prometheus-client than `make test-lowest` installs. So they
         # get the version of the ordinary environment.
         (package,) = TODAY.parent.glob(".venv/lib/*/site-packages/prometheus_client")
@@ -90,72 +83,6 @@ def environment(source: Path) -> dict[str, str]:
 
 
 @pytest.fixture(scope="session")
-def released(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """The first release."""
-    return source_of(RELEASED, tmp_path_factory)
-
-
-@pytest.fixture(scope="session")
-def release_b1(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """2.0.0b1."""
-    return source_of(RELEASE_B1, tmp_path_factory)
-
-
-@pytest.fixture(scope="session")
-def release_b2(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """2.0.0b2."""
-    return source_of(RELEASE_B2, tmp_path_factory)
-
-
-@pytest.fixture(scope="session")
-def release_b3(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """2.0.0b3."""
-    return source_of(RELEASE_B3, tmp_path_factory)
-
-
-@pytest.fixture(scope="session")
-def release_b4(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """2.0.0b4."""
-    return source_of(RELEASE_B4, tmp_path_factory)
-
-
-@pytest.fixture(scope="session")
-def release_b5(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """2.0.0b5."""
-    return source_of(RELEASE_B5, tmp_path_factory)
-
-
-@pytest.fixture(scope="session")
-def release_b6(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """2.0.0b6."""
-    return source_of(RELEASE_B6, tmp_path_factory)
-
-
-@pytest.fixture(scope="session")
-def release_b7(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """2.0.0b7."""
-    return source_of(RELEASE_B7, tmp_path_factory)
-
-
-@pytest.fixture(scope="session")
-def release_2_0(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """2.0.0."""
-    return source_of(RELEASE_2_0, tmp_path_factory)
-
-
-@pytest.fixture(scope="session")
-def release_2_1(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """2.1.0."""
-    return source_of(RELEASE_2_1, tmp_path_factory)
-
-
-@pytest.fixture(scope="session")
 def previous_release(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """The only release whose programs must work beside today's."""
     return source_of(RELEASES[-1], tmp_path_factory)
-
-
-@pytest.fixture(scope="session", params=RELEASES)
-def each_release(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """Runs the test once for each release."""
-    return source_of(request.param, tmp_path_factory)
