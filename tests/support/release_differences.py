@@ -7,7 +7,11 @@ from pathlib import Path
 
 import pytest
 
-INTENDED: dict[str, list[str]] = {}
+INTENDED: dict[str, list[str]] = {
+    "`connection_type` makes no client an administrator, so the server doesn't warn of that": [
+        "test_the_guide_delivers_three_messages"
+    ],
+}
 """By reason, the names of the tests that must fail. `*` stands for any text. Each reason is a break
 that the changelog lists. A release empties this table."""
 

@@ -165,6 +165,13 @@ async def test_the_queue_of_a_current_client_never_passes(site: V1Rig, owner: st
     await assert_shut_out(site, await receiver(site, "carol"), "carol")
 
 
+async def test_a_queue_that_a_rule_names_never_passes(site: V1Rig) -> None:
+    rule = AccessRule(clients=("bob",), actions=("consume",), objects=("queue:q",))
+    site.broker.server.context.access.use(AccessSection(rules=(rule, SHARED_EXCHANGES)))
+    await (await site.rig.client("alice")).ask(frames.Declare, queue={"name": "q"})
+    await assert_shut_out(site, await receiver(site, "carol"), "carol")
+
+
 async def test_binding_anothers_route_needs_a_rule(site: V1Rig) -> None:
     bob, carol = await receiver(site, "bob"), await receiver(site, "carol")
     await declare(carol, "own", "own")  # so Carol owns the exchange

@@ -20,7 +20,7 @@ from typing import Final
 from ciphermq._common.telemetry import get_logger
 from ciphermq.errors import NotFound, Unroutable
 from ciphermq.protocol.envelope import Header
-from ciphermq.protocol.ids import DEAD_PREFIX, is_client_id
+from ciphermq.protocol.ids import DEAD_PREFIX, is_client_id, receipt_queue_owner, reply_queue_owner
 from ciphermq.protocol.topology import Binding, QueueSpec
 from ciphermq.protocol.v1_format import shortened
 from ciphermq.server.access.policy import Action, ResourceKind
@@ -126,6 +126,9 @@ def _is_plain(context: ServerContext, queue: QueueSpec) -> bool:
     return (
         context.resource(queue).kind is ResourceKind.QUEUE
         and not queue.name.startswith(DEAD_PREFIX)
+        and not (reply_queue_owner(queue.name) or receipt_queue_owner(queue.name))
+        # A client that only sends sealed batches has no key either, and rules name its consumers.
+        and not context.access.has_object("queue", queue.name)
         and not queue.ttl_ms
         and queue.dead_letter_exchange is None
         and context.engine.queue(DEAD_PREFIX + queue.name) is None
