@@ -12,7 +12,7 @@ from contextlib import closing, contextmanager
 from pathlib import Path
 from typing import Final
 
-from ciphermq._common import disk, limits
+from ciphermq._common import disk, limits, system
 from ciphermq._common.output.writer import FileWriter
 from ciphermq._common.presence import exists
 from ciphermq.errors import StoreError
@@ -59,7 +59,7 @@ class RefusedFile:
             if data := b"".join(map(_line, messages)):
                 disk.write_file(self.path, data, replace=True)
             else:
-                self.path.unlink(missing_ok=True)
+                system.unlink(self.path, missing_ok=True)
 
     @contextmanager
     def _explained(self) -> Iterator[None]:

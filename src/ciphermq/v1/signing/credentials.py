@@ -191,10 +191,15 @@ class _Reloaded(Generic[T]):
         try:
             self._value = self._load(self._value)
         except (IdentityError, OSError, *names.UNREADABLE) as error:
-            self._fault = f"{' and '.join(map(str, self._paths))} can't be used: {error}"
+            if isinstance(error, OSError) or isinstance(error.__cause__, OSError):
+                self._versions = []  # a file can become readable without changing
+            fault = f"{' and '.join(map(str, self._paths))} can't be used: {error}"
             # A renewal replaces its files one after the other, so they may not match for a moment.
-            if self._value is not None:
-                _log.warning(f"{self._fault}. Their former content stays in use")
+            if self._value is not None and fault != self._fault:
+                _log.warning(f"{fault}. Their former content stays in use")
+            self._fault = fault
+        else:
+            self._fault = ""
 
 
 def _version(path: Path) -> tuple[int, ...]:
@@ -202,4 +207,4 @@ def _version(path: Path) -> tuple[int, ...]:
         status = path.stat()
     except OSError:
         return ()
-    return status.st_ino, status.st_size, status.st_mtime_ns, status.st_ctime_ns
+    return status.st_ino, status.st_size, status.st_mtime_ns
