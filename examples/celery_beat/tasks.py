@@ -3,7 +3,7 @@
 from celery import Celery
 from celery.schedules import crontab
 
-app = Celery("shop", broker="cmq://?identity=shop&strict_routes=true")
+app = Celery("shop", broker="cmq://?identity=shop")
 app.conf.task_acks_late = True
 app.conf.beat_schedule = {
     "check the stock every second": {

@@ -13,7 +13,7 @@ from celery import Celery
 from celery.signals import worker_ready
 
 NAME = os.environ["CLIENT_NAME"]
-URL = "cmq:///shop?senders=shop,billing,eve&strict_routes=true&timeout=10"
+URL = "cmq:///shop?senders=shop,billing,eve&timeout=10"
 
 app = Celery("shop", broker=URL)
 app.conf.update(task_acks_late=True, task_default_queue=NAME)

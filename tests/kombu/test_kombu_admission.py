@@ -99,24 +99,23 @@ def test_a_task_of_another_prefix_is_refused(
         (True, False, True, False),
     ],
 )
-def test_a_task_of_another_queue_is_refused_or_runs_with_a_warning(
+def test_a_task_of_another_queue_is_refused_by_default(
     connect: Connect,
     replay: Replay,
-    caplog: pytest.LogCaptureFixture,
     exchange: bool,
     dead: bool,
     strict: bool,
     runs: bool,
 ) -> None:
-    connection = connect(path=f"queue-{exchange}-{dead}-{strict}", strict_routes=strict)
+    options = {} if strict else {"strict_routes": False}
+    connection = connect(path=f"queue-{exchange}-{dead}-{strict}", **options)
     source, target = declared(connection, "charges"), declared(connection, "refunds")
     found = replay(source, target, exchange=exchange, dead=dead)
     assert found == ["recorded" if runs else "genuine"]
-    assert caplog.text.count("strict_routes") == runs
 
 
 def test_strict_routes_accepts_all_that_was_declared(connect: Connect) -> None:
-    connection = connect(path="strict", strict_routes=True, dead_letters_from=["elsewhere"])
+    connection = connect(path="strict", dead_letters_from=["elsewhere"])
     queue = Queue("q", Exchange("t", "topic"), routing_key="eu.#")(connection)
     queue.declare()
     for exchange in (Exchange("f", "fanout"), Exchange("d")):
@@ -141,7 +140,7 @@ def test_dead_letters_and_the_inbox_can_be_read(
     Producer(queue.channel).publish("failed", exchange="q", routing_key="q")
     queue.get().reject()
     wait_until(lambda: broker.queue("dead.reading.q") == (1, 0))
-    reader = connect(strict_routes=True)
+    reader = connect()
     assert drained(reader, Queue("dead.reading.q", no_declare=True), count=1) == ["failed"]
     with sync.connect(broker.url, identity=deployment.identity("shop")) as shop:
         shop.sender("shop").send(OURS + b"direct")

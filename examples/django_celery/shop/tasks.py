@@ -6,7 +6,7 @@ from django.db import connection
 import ciphermq
 from ciphermq.kombu.tasks import TransactionalTask
 
-app = Celery("shop", broker="cmq://?identity=shop&strict_routes=true&senders=shop")
+app = Celery("shop", broker="cmq://?identity=shop&senders=shop")
 
 
 class ShopTask(TransactionalTask):

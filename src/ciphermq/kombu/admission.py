@@ -24,10 +24,6 @@ from ciphermq.kombu.routes import DeclaredRoutes, Destination, without_prefix
 from ciphermq.protocol.ids import DEAD_PREFIX, is_client_id
 
 _ANYBODY: Final = "*"
-_MAX_WARNINGS: Final = 100
-"""The maximum number of warnings that one connection logs about routes that the program has not
-declared. A limit is needed because a topic exchange can have any number of routing keys.
-"""
 
 _SENDER: Final = "sender-refused"
 _ROUTE: Final = "route-not-allowed"
@@ -35,7 +31,8 @@ _AGE: Final = "too-old"
 _FORMAT: Final = "rejected"
 _EXPLANATIONS: Final = {
     _SENDER: "its sender is not among the application's senders",
-    _ROUTE: "it was sent to another application or queue",
+    _ROUTE: "it was sent to another application or queue. If it belongs here, declare its binding, "
+    "or name its queue in `dead_letters_from`, and redrive the dead letter",
     _AGE: "it is older than the maximum age",
     _FORMAT: "it was not sent by Kombu",
 }
@@ -155,6 +152,8 @@ class MessageAdmission:
             return False
         if self._is_declared(route):
             return True
+        if self._settings.strict_routes:
+            return False
         # 3. A matching prefix doesn't prove that the message is for this application: "shop" is
         # also the start of "shop.eu", and the empty prefix matches everything. The sender's Kombu
         # properties repeat the route without the sender's own prefix. So require that they match
@@ -162,14 +161,9 @@ class MessageAdmission:
         named = head["properties"].get("delivery_info") or {}
         if (named.get("exchange", route[0]), named.get("routing_key", route[1])) != route:
             return False
-        # 4. Refuse undeclared routes in strict mode. Also refuse a message that was sent directly
-        # to another queue, unless it is a dead letter: an honest broker would not deliver it here.
-        if self._settings.strict_routes or (not route[0] and message.dead is None):
-            return False
-        # 5. Accept any other undeclared route, with a warning. An operator, a producer or an
-        # earlier deployment may have created its binding.
-        self._warn_of(route)
-        return True
+        # 4. Accept any exchange, whose binding an operator may have created. An honest broker
+        # delivers a message that was sent directly to another queue only as a dead letter.
+        return bool(route[0]) or message.dead is not None
 
     def _is_declared(self, route: Destination) -> bool:
         routes, queue = self._routes, self._queue
@@ -177,18 +171,6 @@ class MessageAdmission:
             return True
         sources = (*self._settings.dead_letters_from, *routes.dead_letter_sources(queue, route[1]))
         return any(routes.leads(route, source) for source in sources)
-
-    def _warn_of(self, route: Destination) -> None:
-        warned = self._routes.warned
-        if (self._queue, route) not in warned and len(warned) < _MAX_WARNINGS:
-            warned.add((self._queue, route))
-            _log.warning(
-                "a message came by a route that this program has not declared; "
-                "strict_routes would refuse it",
-                queue=self._queue,
-                exchange=route[0],
-                routing_key=route[1],
-            )
 
     def _is_too_old(self, message: Message, head: dict[str, Any]) -> bool:
         max_age, since_ms = self._settings.max_age, message.sent_ms

@@ -54,7 +54,7 @@ class ConnectionSettings(msgspec.Struct, frozen=True):
     """The age in seconds above which a Celery control command, such as `revoke`, is refused.
     `max_age` doesn't apply to these commands.
     """
-    strict_routes: bool = False
+    strict_routes: bool = True
     """Whether to refuse a message that came by a route that this connection has not declared."""
     dead_letters_from: tuple[str, ...] = ()
     """The queues whose dead letters may be routed to a queue that this application consumes. A

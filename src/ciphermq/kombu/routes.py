@@ -49,8 +49,6 @@ class DeclaredRoutes:
         may still be in the queue."""
         self.dead_letters: dict[str, tuple[str, str | None]] = {}
         """The dead-letter exchange and key of each queue that has them."""
-        self.warned: set[tuple[str, Destination]] = set()
-        """The pairs of queue and undeclared route for which a warning has been logged."""
 
     def leads(self, route: Destination, queue: str) -> bool:
         """Return whether `route` names `queue` directly, or matches one of the queue's bindings."""

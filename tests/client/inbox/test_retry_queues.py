@@ -78,11 +78,34 @@ async def test_a_retry_queues_receipt_counts_and_another_copy_has_no_effect(
     once = Receipts(resend_after=3600)
     with Outbox(tmp_path / "outbox", identity=alice.identity, receipts=once) as outbox:
         sent = outbox.add("tea", to="bob", queue=queue) or ""
-        async with alice.relay(outbox), Worker(bob, stored.inbox, "retry"):
+        async with alice.relay(outbox), Worker(bob, stored.inbox, "retry", routes=["work", "bob"]):
             (first := await next_of(bob, queue or "bob")).reject()
             assert (await outbox.wait_async(sent, TIMEOUT)).status == "done"
     assert not stored.is_new(first)
     assert not stored.is_new(first, queue="third", dead=DeadInfo("fourth", "tries", "", 1))
+
+
+@pytest.mark.parametrize("queue", ["work", "bob"])
+async def test_a_retry_queue_without_routes_signs_nothing_and_loses_nothing(
+    broker: Broker, alice: Client, bob: Client, tmp_path: Path, queue: str
+) -> None:
+    await bob.update_queue(queue, max_tries=1)
+    once = Receipts(resend_after=3600)
+    with Outbox(tmp_path / "outbox", identity=alice.identity, receipts=once) as outbox:
+        sent = outbox.add("tea", to="bob", queue=queue) or ""
+        async with alice.relay(outbox):
+            async with Worker(bob, None, "retry") as worker:
+                (await next_of(bob, queue)).nack(0)
+                await until_async(lambda: "dead.retry" in broker.engine.queue_names())
+            letter = await next_of(bob, "dead.retry")
+            assert letter.dead is not None
+            assert (letter.text, letter.dead.reason) == ("tea", "route-not-allowed")
+            letter.release()
+            await broker.reaches("dead.retry", 1, 0)
+            assert (worker.handled, outbox.state(sent).status) == ([], "sent")
+            assert await bob.redrive("dead.retry") == 1
+            async with Worker(bob, None, "retry", routes=queue):
+                assert (await outbox.wait_async(sent, TIMEOUT)).status == "done"
 
 
 async def test_an_exchanges_message_is_done_once_for_each_queue(
@@ -116,7 +139,7 @@ async def test_a_stored_message_that_was_rejected_there_stays_rejected(
     await alice.sender("bob").send("bad")
     (first := await next_of(bob, "bob")).reject()
     with Inbox(tmp_path / "inbox", store_payloads=True) as inbox:
-        async with Worker(bob, inbox, "retry"):
+        async with Worker(bob, inbox, "retry", routes="bob"):
             await until_async(lambda: list(inbox.rejected()))
         assert inbox._kept.rejected_among(first.origin, 1) == 1
 

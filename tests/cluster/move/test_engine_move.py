@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import json
 import os
-import re
 import shutil
 import signal
 from collections import Counter, defaultdict
@@ -53,8 +52,7 @@ class MovingServer:
         self.vhost = vhost
         self.journal = stage.deployment.server / "data" / "journal"
         self._embedded = (
-            # Without the one setting that the latest release doesn't know.
-            re.sub(r"(?m)^foreign_dead_letters .*", "", stage.deployment.config.read_text())
+            stage.deployment.config.read_text()
             .replace("# reserve_mb = 128.0", "reserve_mb = 1.0")
             .replace("# drain_seconds = 10.0", "drain_seconds = 2.0")
         )

@@ -97,7 +97,8 @@ def test_every_lost_right_is_reported():
     "change", [{"default_exchange": "closed"}, {"foreign_dead_letters": "refuse"}]
 )
 def test_a_stricter_setting_is_reported_for_all_but_administrators(change):
-    before, after = Access(AccessSection()), Access(AccessSection(**change))
+    lenient = {"foreign_dead_letters": "warn"}
+    before, after = Access(AccessSection(**lenient)), Access(AccessSection(**lenient | change))
     assert len(list(narrowings("bob", before, after))) == 1
     assert not list(narrowings("admin", before, after))
     assert not list(narrowings("bob", after, before))

@@ -149,10 +149,9 @@ async def test_an_administrator_needs_no_rule(strict: tuple[Rig, Client, Client]
     assert waiting(rig, "refunds") == [1]
 
 
-async def test_an_older_deployment_is_warned_once_and_can_become_strict(
+async def test_a_lenient_deployment_is_warned_once_and_can_become_strict(
     start: Start, caplog: pytest.LogCaptureFixture
 ) -> None:
-    assert AccessSection().foreign_dead_letters == "warn"
     rig: Rig = await start(access={"foreign_dead_letters": "warn"})
     bob, carol = await rig.client("bob"), await rig.client("carol")
     await bob.ask(Declare, queue={"name": "refunds"})

@@ -153,9 +153,9 @@ def test_a_sound_file_has_no_warning(tmp_path: Path, text: str) -> None:
     assert not list(ineffective_settings(load(tmp_path, render_settings(settings)), {}))
 
 
-def test_only_a_new_deployment_is_strict(tmp_path: Path) -> None:
-    assert load(tmp_path, render_config()).access.foreign_dead_letters == "refuse"
-    assert load(tmp_path, "").access.foreign_dead_letters == "warn"
+def test_foreign_dead_letters_are_refused_in_new_and_older_files(tmp_path: Path) -> None:
+    for text in render_config(), "", '[access]\nforeign_dead_letters = "refuse"\n':
+        assert load(tmp_path, text).access.foreign_dead_letters == "refuse"
 
 
 def test_a_variable_with_one_underscore_is_named(tmp_path: Path) -> None:

@@ -39,7 +39,7 @@ def test_an_empty_file_gives_the_defaults_beside_it(config: Path) -> None:
 
 
 def test_the_written_file_is_the_defaults_and_complete(config: Path) -> None:
-    config.write_text('[access]\nforeign_dead_letters = "refuse"\n')  # new deployments are strict
+    config.write_text("")
     defaults = load_server_settings(config)
     text = render_config()
     config.write_text(text)

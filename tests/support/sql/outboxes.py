@@ -88,12 +88,14 @@ def make_outbox(
 class Worker:
     """Handles a queue with an Inbox while its block runs, and rejects ``b"bad"``."""
 
-    def __init__(self, client: Client, inbox: Inbox | None, queue: str | None = None) -> None:
+    def __init__(
+        self, client: Client, inbox: Inbox | None, queue: str | None = None, **options: Any
+    ) -> None:
         self.handled: list[tuple[str, bytes]] = []
         """Ids and payloads."""
         self.places: dict[str, tuple[str | None, int | None]] = {}
         """By id: stream and number."""
-        self._receiver = client.receiver(queue, inbox=inbox)
+        self._receiver = client.receiver(queue, inbox=inbox, **options)
 
     @property
     def payloads(self) -> list[bytes]:

@@ -32,9 +32,9 @@ class DeliveryProof(msgspec.Struct, frozen=True):
         signer: The client that has signed the receipt. That is `receiver`, unless the receiver is a
             group. In that case, the signer is known to be a member only if you have passed
             `signers` to `verify_receipt`.
-        queue: The queue that the sender addressed it to. If the signer has a receiver without
-            `routes=`, that receiver may have taken the message from another queue.
-        done: True if the receiver's Inbox has committed it, False if the receiver has rejected it.
+        queue: The queue that the sender addressed it to. The signer may have taken the message
+            from a retry queue.
+        done: True if the receiver has acked it, False if the receiver has rejected it.
         at_ms: When the receipt was signed, by the signer's clock, in milliseconds since 1970.
     """
 

@@ -25,11 +25,11 @@ each dead letter. This is how many such warnings are remembered.
 """
 _ALLOWED: Final = (
     "dead letters go into another client's queue without a rule that allows it: add the rule, "
-    'and set access.foreign_dead_letters = "refuse"'
+    "and remove access.foreign_dead_letters"
 )
 _DIVERTED: Final = (
     "dead letters may not go into another client's queue without a rule that allows it, and are "
-    "kept out of it"
+    "kept out of it: add the rule if the route is wanted"
 )
 _LEFT_OVER: Final = (
     "a queue's dead letters go into the dead-letter queue of an earlier queue of that name, which "

@@ -168,8 +168,8 @@ class AccessSection(Section):
         "its own queues, and where a rule grants publish",
     )
     foreign_dead_letters: Literal["warn", "refuse"] = Field(
-        default="warn",
-        description="warn or refuse: when a client's dead letters would go into another client's "
+        default="refuse",
+        description="refuse or warn: when a client's dead letters would go into another client's "
         "queue, and no rule grants it dead-letter there",
     )
     groups: dict[str, tuple[str, ...]] = Field(

@@ -22,18 +22,14 @@ _ALWAYS: Final = {
     ("tls", "crl_path"),
     ("storage", "directory"),
     ("storage", "at_rest_key_path"),
+    # A reload takes an empty `[access]` for a half-saved file, so the section must keep a setting
+    # when its last rule is removed.
+    ("access", "foreign_dead_letters"),
     ("logging", "level"),
     ("logging", "directory"),
 }
 """The keys that a new file sets explicitly. All other keys are commented out, so that a later
 release's new defaults apply.
-"""
-
-_STRICT: Final[Mapping[tuple[str, str], object]] = {
-    ("access", "foreign_dead_letters"): "refuse",
-}
-"""Values that a new deployment gets although the defaults are more lenient. The defaults can't
-change, because they must keep older deployments working.
 """
 
 _HEAD: Final = """\
@@ -52,7 +48,7 @@ def render_config(
     `settings` has further values, by section and key.
     """
     lines = [_HEAD]
-    chosen = {("server", "address"): address, **_STRICT, **(settings or {})}
+    chosen = {("server", "address"): address, **(settings or {})}
     for name, section in sections().items():
         absent = name in optional_sections()
         lines.append(f"#[{name}]" if absent else f"[{name}]")

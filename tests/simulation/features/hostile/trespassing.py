@@ -390,7 +390,7 @@ def a_client_cant_get_a_message_past_senders(ledger: Ledger) -> Iterator[str]:
 
 @with_an_honest_broker
 def a_client_cant_send_its_dead_letters_into_anothers_queue(ledger: Ledger) -> Iterator[str]:
-    """The promise needs `foreign_dead_letters = "refuse"`, which a new deployment has."""
+    """The promise needs `foreign_dead_letters = "refuse"`, which is the default."""
     return _achieved(ledger, a_client_cant_send_its_dead_letters_into_anothers_queue)
 
 

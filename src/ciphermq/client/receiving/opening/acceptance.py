@@ -55,7 +55,10 @@ class _AcceptedRoute(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Acceptance:
-    """The routes, senders and size that one receiver accepts. None means no restriction."""
+    """The routes, senders and size that one receiver accepts.
+
+    None means no restriction, except that a batch must not be signed for another queue.
+    """
 
     routes: tuple[_AcceptedRoute, ...] | None = None
     clients: tuple[str, ...] | None = None
@@ -82,12 +85,23 @@ class Acceptance:
         groups = tuple(name for name in names if "/" in name)
         return cls(accepted, tuple(name for name in names if "/" not in name), groups, max_size)
 
-    def check_route(self, header: Header) -> None:
-        """Raise `RouteNotAllowed` unless the batch was signed for an accepted route."""
-        if self.routes is not None and not any(route.matches(header) for route in self.routes):
+    def check_route(self, header: Header, queue: str) -> None:
+        """Raise `RouteNotAllowed` unless `queue` may deliver a batch with this signed route."""
+        if self.routes is not None:
+            if not any(route.matches(header) for route in self.routes):
+                raise RouteNotAllowed(
+                    f"{header.sender!r} sent the batch to {_describe_route(header)}, which is not "
+                    "among this receiver's routes"
+                )
+        # Only the broker knows an exchange's bindings. A dead-letter queue also holds the batches
+        # that were refused for their route, and its receivers sign no receipts.
+        elif not (
+            header.exchange or queue in named_queues(header) or queue.startswith(ids.DEAD_PREFIX)
+        ):
             raise RouteNotAllowed(
-                f"{header.sender!r} sent the batch to {describe_route(header)}, which is not among "
-                "this receiver's routes"
+                f"{header.sender!r} sent the batch to {_describe_route(header)}, not to {queue!r}. "
+                f"If {queue!r} is meant to get such messages, as a retry queue is, name that route "
+                "in `routes=` (--route), and redrive the dead letter"
             )
 
     def accepts_client(self, sender: str) -> bool:
@@ -121,7 +135,7 @@ def named_queues(header: Header) -> tuple[str, ...]:
     return tuple(ref.client for ref in header.receivers)
 
 
-def describe_route(header: Header) -> str:
+def _describe_route(header: Header) -> str:
     """Return a batch's signed route, in the form that `routes=` takes."""
     if header.exchange:
         return f"exchange:{header.exchange}:{header.routing_key}"

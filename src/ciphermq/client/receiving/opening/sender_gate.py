@@ -8,21 +8,13 @@ from ciphermq._common.telemetry import get_logger
 from ciphermq.client.connection.fetch_cache import FetchCache
 from ciphermq.client.context import ClientContext
 from ciphermq.client.peer_keys.records import group_record
-from ciphermq.client.receiving.opening.acceptance import Acceptance, describe_route, named_queues
+from ciphermq.client.receiving.opening.acceptance import Acceptance
 from ciphermq.errors import CipherMQError, ReceiverFault, SenderNotAllowed
-from ciphermq.protocol import ids
 from ciphermq.protocol.envelope import Header
 
 _MEMBERS_CACHED: Final = 10.0
 """How many seconds a group's members are cached. A removed member's messages are still accepted for
 this long after an honest broker has the new record.
-"""
-
-_MAX_WARNINGS: Final = 1000
-"""The most routes for which one client logs that a message came from an unexpected queue.
-
-The client remembers each such route, so that it warns only once. Senders choose the routes, and
-must not be able to fill the client's memory.
 """
 
 _log = get_logger("client")
@@ -36,7 +28,6 @@ class SenderGate:
         self._members = FetchCache(self._fetch_members, _MEMBERS_CACHED)
         self._unavailable: set[str] = set()
         """Groups whose record could not be fetched at the last attempt."""
-        self._warned: set[tuple[str, str]] = set()
 
     async def admits(self, header: Header, queue: str, acceptance: Acceptance) -> bool:
         """Return True if the receiver accepts the batch from `queue`.
@@ -48,14 +39,10 @@ class SenderGate:
             RouteNotAllowed, SenderNotAllowed: The batch is refused.
             ReceiverFault: This machine can't verify a group's record.
         """
-        acceptance.check_route(header)
-        if not acceptance.accepts_client(header.sender) and not await self._is_member(
+        acceptance.check_route(header, queue)
+        return acceptance.accepts_client(header.sender) or await self._is_member(
             header.sender, acceptance.groups
-        ):
-            return False
-        if acceptance.routes is None:
-            self._warn_of_detour(header, queue)
-        return True
+        )
 
     async def _is_member(self, sender: str, groups: tuple[str, ...]) -> bool:
         if any(sender in (self._members.get(group) or ()) for group in groups):
@@ -88,26 +75,3 @@ class SenderGate:
             return frozenset()
         self._unavailable.discard(group)
         return frozenset(record.clients)
-
-    def _warn_of_detour(self, header: Header, queue: str) -> None:
-        """Warn, once for each route, if the batch was addressed to a queue other than `queue`.
-
-        A hostile broker may have moved the batch, so that another queue's handler acts on it. The
-        batch is not refused, because retry queues and queues of dead letters get such batches too.
-        """
-        named = named_queues(header)
-        if not named or queue in named or queue.removeprefix(ids.DEAD_PREFIX) in named:
-            return
-        route = describe_route(header)
-        if (queue, route) in self._warned or len(self._warned) >= _MAX_WARNINGS:
-            return
-        self._warned.add((queue, route))
-        _log.warning(
-            "a message arrived in a different queue than it was sent to, and is accepted. A "
-            "hostile broker can do this to pass on a message that was meant for others, or to "
-            "get a receipt for a message that its own queue never handled; use `routes=` or "
-            "`--route` to say which routes this receiver accepts",
-            queue=queue,
-            sent_to=route,
-            sender=header.sender,
-        )
