@@ -93,7 +93,7 @@ def of_identity(path: Path, described: Mapping[str, Any]) -> list[Protection]:
         ),
         Protection(
             "numbering",
-            settings.numbers_messages(authorities),
+            settings.numbering,
             "receivers notice gaps in its messages",
             "numbering = true in identity.toml",
         ),

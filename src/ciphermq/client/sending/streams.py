@@ -11,7 +11,6 @@ from typing import Final
 
 from ciphermq._common.clock import now_ms
 from ciphermq._common.process.process_mark import PerProcess, this_process
-from ciphermq.client.identity.identity import Identity
 from ciphermq.protocol import spans
 from ciphermq.protocol.numbering import MAX_CONFIRMED, new_stream
 from ciphermq.protocol.spans import Spans
@@ -20,11 +19,6 @@ SENDER_STREAMS: Final = 10_000  # limit
 """How many routes a client remembers the sequence numbers of. Above this, the least recently used
 route is forgotten, and its next message begins a new sequence.
 """
-
-
-def numbers_messages(identity: Identity) -> bool:
-    """Return whether this identity gives its messages sequence numbers."""
-    return identity.settings.numbers_messages(identity.verifier.authorities)
 
 
 class StreamNumbers:

@@ -50,10 +50,7 @@ NUMBER_IN_BATCHES: Final = x509.ObjectIdentifier(f"{SIGNING_USAGE.dotted_string}
 Because the setting is part of the CRL, it reaches every client and the broker can't change it.
 """
 
-NUMBERING: Final = x509.ObjectIdentifier(f"{SIGNING_USAGE.dotted_string}.2")
-"""An extension of a CA's certificate that tells its clients to give their messages sequence numbers
-by default. Its value is NULL.
-"""
+# The number 2 is taken: the certificates of older CAs have it as an extension, which is ignored.
 
 SELF_RENEWAL: Final = x509.ObjectIdentifier(f"{SIGNING_USAGE.dotted_string}.3")
 """A CRL extension that says that the CA renews certificates on request. Its value is an INTEGER:

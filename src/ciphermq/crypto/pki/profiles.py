@@ -61,7 +61,6 @@ def ca_certificate(key: ec.EllipticCurvePrivateKey, now_ms: int) -> x509.Certifi
         .not_valid_after(now + timedelta(seconds=limits.CA_LIFETIME))
         .add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
         .add_extension(_key_usage(authority=True), critical=True)
-        .add_extension(x509.UnrecognizedExtension(names.NUMBERING, b"\x05\x00"), critical=False)
         .add_extension(
             x509.AuthorityKeyIdentifier.from_issuer_public_key(key.public_key()), critical=False
         )
