@@ -75,11 +75,12 @@ async def next_of(client: Client, queue: str) -> Message:
 async def test_a_retry_queues_receipt_counts_and_another_copy_has_no_effect(
     alice: Client, bob: Client, stored: AnyInbox, tmp_path: Path, queue: str | None
 ) -> None:
+    await bob.update_queue(queue or "bob", max_tries=1)
     once = Receipts(resend_after=3600)
     with Outbox(tmp_path / "outbox", identity=alice.identity, receipts=once) as outbox:
         sent = outbox.add("tea", to="bob", queue=queue) or ""
         async with alice.relay(outbox), Worker(bob, stored.inbox, "retry", routes=["work", "bob"]):
-            (first := await next_of(bob, queue or "bob")).reject()
+            (first := await next_of(bob, queue or "bob")).nack(0)
             assert (await outbox.wait_async(sent, TIMEOUT)).status == "done"
     assert not stored.is_new(first)
     assert not stored.is_new(first, queue="third", dead=DeadInfo("fourth", "tries", "", 1))
