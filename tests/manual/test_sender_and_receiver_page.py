@@ -56,7 +56,7 @@ def test_four_commands_deliver_a_line_without_a_warning(terminals: Terminals) ->
     server.stop()
     assert_quiet(server, receiver, sender)
     (line,) = map(json.loads, terminals.run(cat).splitlines())
-    assert line["message"] == "hello"
+    assert (line["message"], line["sender"]) == ("hello", "sender_1")
     assert line["message_id"] in terminals.run(tail)
 
     def complete_rows(command: str) -> set[str]:
@@ -66,6 +66,32 @@ def test_four_commands_deliver_a_line_without_a_warning(terminals: Terminals) ->
 
     assert complete_rows(messages) == {line["message_id"]}
     assert "receiver_1" in complete_rows(keys)
+
+
+def test_a_followed_file_arrives_once_after_kills_and_rotations(terminals: Terminals) -> None:
+    (follow,) = commands(PAGE, "Follow a growing file")
+    orders, written = terminals.directory / "orders", []
+    directory = terminals.directory / "ciphermq/identities/receiver_1"
+
+    def append_orders() -> None:
+        lines = [f"order {len(written) + number}" for number in range(25)]
+        written.extend(lines)
+        with orders.open("a") as file:
+            file.writelines(f"{line}\n" for line in lines)
+
+    terminals.start(SERVE).shows("ciphermq ready on")
+    terminals.start(RECEIVE).shows(SUBSCRIBED)
+    for is_rotated in (False, False, True):
+        append_orders()
+        if is_rotated:
+            orders.rename(orders.with_name("orders.1"))
+            append_orders()
+        sender = terminals.start(follow)
+        sender.until(lambda: len(received(directory)) >= len(written))
+        append_orders()
+        sender.until(lambda: len(received(directory)) >= len(written))
+        sender.kill()
+    assert received(directory) == written
 
 
 def test_a_later_receiver_and_a_later_sender_take_part(terminals: Terminals) -> None:
