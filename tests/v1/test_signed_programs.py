@@ -17,7 +17,7 @@ import pytest
 
 from ciphermq import errors
 from ciphermq._common import clock
-from ciphermq._common.limits import DAY, V1_WINDOW
+from ciphermq._common.limits import DAY, MIB, V1_WINDOW
 from ciphermq.protocol.v1_format import SessionSeal
 from ciphermq.v1 import keys
 from ciphermq.v1.client_settings import ReceiverFile, SenderFile
@@ -403,7 +403,8 @@ async def test_a_deleted_index_reopens_no_replay(site: Site) -> None:
     rotated, kept = site.session(days_ago=0)("rotated"), site.session(days_ago=-3)("kept")
     async with site.receiver():
         await site.deliver(rotated)
-        site.output.unlink()
+    site.output.unlink()
+    async with site.receiver():
         await site.deliver(kept)
     site.output.with_name(f".{site.output.name}.ids").unlink()
     async with site.receiver():
@@ -465,7 +466,8 @@ async def test_a_refused_message_stays_in_its_queue_unless_it_is_on_the_disk(
     assert list(site.queues["q"]) == ["m-2", "m-3", "m-4"]
     path = refused.RefusedFile(site.output).path
     path.unlink()
-    path.symlink_to(site.directory / "missing" / "file")
+    path.mkdir()
+    monkeypatch.setattr(refused, "MAX_REFUSED_FILE", MIB)
     with pytest.raises(errors.StoreError):
         async with site.receiver():
             await until_async(lambda: site.lines_of("closed"))

@@ -28,7 +28,10 @@ SELECTION = (
     # Files
     "tests/common/test_file_names.py",
     "tests/server/journal/test_journal_roundtrip.py",
+    # The ready-made programs: the position, and signing
     "tests/v1/test_file_lines.py",
+    "tests/v1/test_signed_programs.py",
+    "tests/v1/test_signed_vectors.py",
     # Refusals, names and encodings
     "tests/system/test_names_on_windows.py",
     "tests/system/test_powershell_text.py",
