@@ -102,7 +102,7 @@ async def _round(
                     await insert(batch.payloads)
 
     with (
-        closing(ciphermq.PostgresOutbox(url, identity=alice)) as outbox,
+        closing(ciphermq.PostgresOutbox(url, identity=alice, receipts=False)) as outbox,
         closing(ciphermq.PostgresInbox(url)) as inbox,
     ):
         outbox.create_tables()

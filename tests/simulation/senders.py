@@ -20,6 +20,7 @@ from ciphermq.errors import (
 )
 from ciphermq.protocol.ids import parse_message_id
 from simulation.applications import Application, idle
+from simulation.features.helpers._queues import until_answered
 from simulation.ledger import Route, Sent
 from simulation.world import World
 
@@ -105,13 +106,22 @@ class OutboxSender(SendingApplication):
         """Whether it calls `drain` now and then, instead of running a relay."""
         self._waits = self.choices.choice((0, 0, 0.3))
         """The share of its commits after which it waits for the relay."""
+        self.is_plaintext = world.scheduler.random("plaintext Outbox").random() < 0.2
+        """Whether the Outbox has no identity, unless a feature gives it one."""
 
-    async def work(self) -> None:
-        self.finished = False
+    def open_outbox(self) -> ciphermq.Outbox:
+        """Open the Outbox with the features' options, or else with the default receipts."""
         options: dict[str, Any] = {}
         for feature in self.world.features:
             feature.outbox_options(options)
-        with ciphermq.Outbox(self.path, **options or {"plaintext": True}) as outbox:
+        if not options and self.is_plaintext:
+            return ciphermq.Outbox(self.path, plaintext=True)
+        identity = self.world.deployment.identity(self.identity)
+        return ciphermq.Outbox(self.path, **{"identity": identity, **options})
+
+    async def work(self) -> None:
+        self.finished = False
+        with self.open_outbox() as outbox:
             async with self.with_features() as client:
                 while self.world.busy and self.drains:
                     count = self._commit(outbox)
@@ -127,6 +137,8 @@ class OutboxSender(SendingApplication):
                                 await relay.drained(0.2)
                                 self._check_drained(outbox)
                         await self.pause(count)
+                    # `drained` ends at the confirm, so the relay must first see the broker's store.
+                    await until_answered(lambda: anext(client.rows("queues"), None))
                     await relay.drained()
                     self._check_drained(outbox)
                     for feature in self.world.features:

@@ -19,6 +19,7 @@ from support.sql.outboxes import AnyOutbox
 from support.sql.postgres import PASSWORD
 
 RIGHTS = "SELECT", "INSERT", "UPDATE", "DELETE"
+REQUIRED = sorted(set(ADDED_TABLES) - {"ciphermq_outbox_watched"})
 
 
 def definitions(file):
@@ -87,7 +88,7 @@ def grant_in(error):
 async def test_postgres_names_missing_tables_and_its_remedy_works(alice, bob, database):
     _, url = new_role(database, "ALL")
     kept = ["ciphermq_outbox_kept", "ciphermq_outbox_kept_key"]  # one block creates both
-    for tables in (kept, *([it] for it in ADDED_TABLES if it not in kept), sorted(ADDED_TABLES)):
+    for tables in (kept, *([it] for it in REQUIRED if it not in kept), REQUIRED):
         database.execute(f"DROP TABLE {', '.join(tables)}")
         named = f"lacks {', '.join(tables)}: .*since=1"
         with PostgresOutbox(url, identity=alice.identity) as outbox:
@@ -107,7 +108,7 @@ async def test_a_relay_names_a_missing_right_before_it_takes_the_lease(alice, bo
     with ExitStack() as stack:
         stored = AnyOutbox(stack, url, alice.identity)
         stored.add(b"x")
-        for table in ADDED_TABLES:
+        for table in REQUIRED:
             for right in RIGHTS:
                 database.execute(f"REVOKE {right} ON {table} FROM {role}")
                 with pytest.raises(StoreError, match=f"{role} lacks a right on {table}:") as caught:

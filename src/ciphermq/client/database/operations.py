@@ -31,6 +31,9 @@ Rows = list[tuple[Any, ...]]
 
 PARAMETER: Final = re.compile(r"\$(\d+)")
 
+KEEP_GIVEN_SEQ: Final = " OVERRIDING SYSTEM VALUE"
+"""Lets an insert give its rows' `seq`, which PostgreSQL otherwise refuses. SQLite drops it."""
+
 
 class Sql:
     """One statement, with the values of its parameters ``$1``, ``$2`` and so on."""

@@ -85,7 +85,7 @@ class OutboxBase:
     def promised(self) -> int:
         """The number of messages that were added and are not known to be confirmed or failed.
 
-        With receipts, it is the number of receipts that have not arrived yet.
+        With an explicit `receipts`, it is the number of receipts that have not arrived yet.
         """
         return self._store.read(
             _number(
@@ -214,7 +214,7 @@ class OutboxBase:
             Its state, with the receipts that have come.
 
         Raises:
-            UsageError: The Outbox has no receipts, or this is not a message id.
+            UsageError: The Outbox has no explicit `receipts`, or this is not a message id.
             StoreError: The Outbox can't be read.
         """
         return self._store.read(self._state(message_id))
@@ -234,7 +234,7 @@ class OutboxBase:
 
         Raises:
             WaitTimeout: `limit` has passed.
-            UsageError: The Outbox has no receipts, or this is not a message id.
+            UsageError: The Outbox has no explicit `receipts`, or this is not a message id.
             StoreError: The Outbox can't be read.
         """
         pauses = _pauses(arguments.optional_seconds("limit", limit))
@@ -254,7 +254,7 @@ class OutboxBase:
 
         Raises:
             WaitTimeout: `limit` has passed.
-            UsageError: The Outbox has no receipts, or this is not a message id.
+            UsageError: The Outbox has no explicit `receipts`, or this is not a message id.
             StoreError: The Outbox can't be read.
 
         Cancellation:
@@ -298,9 +298,7 @@ class OutboxBase:
 
     def _state(self, message_id: str) -> Operation[MessageState]:
         if self._store.receipts is None:
-            raise UsageError(
-                "only an Outbox with receipts knows a message's state: make it with receipts=True"
-            )
+            raise UsageError("only an Outbox with receipts=True knows a message's state")
         return outcomes.state(message_id)
 
 

@@ -36,6 +36,8 @@ class Addition(NamedTuple):
     order_key: bytes | None = None
     holds_key: bool = False
     """Whether later messages with the same ordering key must wait if this message is rejected."""
+    may_be_watched: bool = False
+    """Whether an Outbox without explicit `receipts` may ask for receipts: see `watched_rows`."""
 
 
 class SendOptions(NamedTuple):
@@ -67,12 +69,13 @@ class SendOptions(NamedTuple):
         if asked and self.exchange:
             raise UsageError(
                 "a sender can't know who owes a receipt for a message through an exchange: send "
-                "it to inboxes or a queue, or through an Outbox without receipts"
+                "it to inboxes or a queue, or through an Outbox without explicit `receipts`"
             )
         expires_ms = expiry_ms(now_ms, self.ttl)
         due = due_ms(now_ms, self.delay, self.at, expires_ms)
         holds_key = key_holds.checked(self.on_reject, self.key)
-        return Addition(routes, expires_ms, due, asked, key, holds_key)
+        may_be_watched = self.receipts and not (asked or self.exchange)
+        return Addition(routes, expires_ms, due, asked, key, holds_key, may_be_watched)
 
     def _routes(self, *, receipts: bool) -> list[Route]:
         """Return the routes (destinations) of the messages. A row is stored for each route."""

@@ -45,7 +45,7 @@ def check_delay(
         schedule = _likely_schedule(identity, receiver, record_of(receiver))
         if schedule is None or days <= _longest_delay(schedule):
             continue
-        remedy = "send it with receipts, from a service or an Outbox"
+        remedy = "send it with receipts, from a service or an Outbox with receipts=True"
         if _is_own(identity, receiver):
             needed = math.ceil(days) + schedule.record_days
             remedy += f", or raise `max_retention_days` in [rotation] to {needed}"

@@ -8,7 +8,7 @@ from ciphermq.errors import AccessRefused, BadRequest, UsageError
 from ciphermq.protocol.cmq2.frames import (
     CheckAccess,
 )
-from ciphermq.protocol.ids import check_client_id
+from ciphermq.protocol.ids import check_client_id, receipt_queue_owner
 from ciphermq.server.access.policy import (
     BROKER,
     DEFAULT_EXCHANGE,
@@ -45,17 +45,23 @@ value.
 async def check_access(context: ServerContext, client: str, frame: CheckAccess) -> dict[str, Any]:
     """Return whether a client may do something, and why.
 
-    Clients may ask about themselves, administrators about every client.
+    Clients may ask about themselves, administrators about every client. A sender may also ask
+    whether a client can return receipts to it, but isn't shown the rules that decide that.
     """
-    context.access.require(
-        client, Action.SEE, Resource(ResourceKind.CLIENT, frame.client, frame.client)
-    )
+    other = Resource(ResourceKind.CLIENT, frame.client, frame.client)
+    kind, _, name = frame.object.partition(":")
+    is_own = (frame.action, kind, receipt_queue_owner(name)) == ("publish", "queue", client)
+    if not is_own:
+        context.access.require(client, Action.SEE, other)
     try:
         check_client_id(frame.client)
         wanted = parse_question(frame.action, frame.object)
     except (UsageError, ValueError) as error:
         raise BadRequest(str(error)) from error
-    return (await _decide(context, frame.client, frame.action, wanted))._asdict()
+    decision = await _decide(context, frame.client, frame.action, wanted)
+    if not context.access.decide(client, Action.SEE, other):
+        decision = decision._replace(reason="")
+    return decision._asdict()
 
 
 async def _decide(

@@ -97,6 +97,7 @@ class ForgedDeliveries(Tricks):
         self._consumers: list[tuple[TappedConnection, int]] = []
         self._keys: dict[str, ReceiverKey] = {}
         self._delivered: set[bytes] = set()
+        self._from_outbox: dict[str | None, Sent] = {}
         self._tags = itertools.count(1 << 32)
         self._large = 2 * ("swap-chunk" in self.tricks)
         if "outlast-batch" in self.tricks:
@@ -137,15 +138,22 @@ class ForgedDeliveries(Tricks):
     async def handling(
         self, application: Application, message: ciphermq.Message, sent: Sent | None
     ) -> bool:
-        self._record.given.append(SignedFields.of(message.origin))
+        seen = SignedFields.of(message.origin)
+        # An encrypted Outbox gives a message an id of its own, which the batch carries encrypted.
+        has_own_id = sent is not None and self._from_outbox.get(message.id) is sent
+        self._record.given.append(seen._replace(batch_id=b"") if has_own_id else seen)
         return False
+
+    def committed(self, outbox: ciphermq.Outbox, sent: Sent, message_id: str | None) -> None:
+        self._from_outbox[message_id] = sent
 
     # --- the broker -----------------------------------------------------------------------------
 
     def from_client(self, connection: TappedConnection, frame: Frame) -> Iterable[Frame]:
         with suppress(CipherMQError):
             if isinstance(frame, PublishFrame):
-                self._record.published.add(SignedFields.of(envelope.read_header(frame.sealed)))
+                signed = SignedFields.of(envelope.read_header(frame.sealed))
+                self._record.published |= {signed, signed._replace(batch_id=b"")}
             elif isinstance(frame, KeyPut) and not frame.group:
                 self._keys[connection.client] = _forgery.key_in(frame.record)
         return super().from_client(connection, frame)

@@ -6,9 +6,7 @@ import asyncio
 import random
 from collections.abc import Iterable
 from contextlib import suppress
-from typing import Any
 
-import ciphermq
 from ciphermq.errors import StoreError
 from simulation.applications import Application, idle
 from simulation.features import Feature
@@ -35,10 +33,7 @@ class SecondRelay(Application):
         first = self.world.applications[OUTBOX_SENDER]
         assert isinstance(first, OutboxSender)
         first.drains = True
-        options: dict[str, Any] = {}
-        for feature in self.world.features:
-            feature.outbox_options(options)
-        with ciphermq.Outbox(first.path, **options or {"plaintext": True}) as outbox:
+        with first.open_outbox() as outbox:
             async with self.connected() as client:
                 while await pause(self.world, 10):
                     with suppress(StoreError):

@@ -21,6 +21,7 @@ from simulation.ledger import Ledger, Route, Sent
 from simulation.plan import EXCHANGE, OUTBOX_SENDER
 from simulation.promises import breach_of, with_an_honest_broker
 from simulation.receivers import InboxReceiver
+from simulation.senders import OutboxSender
 
 _SQUATTER: Final = "mallory"
 
@@ -103,10 +104,13 @@ class LostBroker(Feature):
 
     def finish(self) -> None:
         last = max(self._record.times, default=None)
+        sender = self.world.applications.get(OUTBOX_SENDER)
+        is_encrypted = isinstance(sender, OutboxSender) and not sender.is_plaintext
+        resends = is_encrypted or "receipts" in self.world.plan.features
         for sent in self.world.ledger.sent:
             if last is not None and sent.at <= last:
                 sent.excuse(OVERTAKEN)
-                if sent.sender != OUTBOX_SENDER or "receipts" not in self.world.plan.features:
+                if sent.sender != OUTBOX_SENDER or not resends:
                     sent.excuse(LOST)
 
 

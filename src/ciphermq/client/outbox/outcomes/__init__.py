@@ -23,8 +23,8 @@ dead letter is lost, and `retained.kept_payloads` for `Outbox.resend`.
 Outbox knows nothing of an answered message. A failed or cancelled message stays listed until
 `recovery.forgetting` removes its entry. Only the entries of `Service.cancel` are pruned.
 
-A message that asks for no receipt is forgotten as soon as the broker has confirmed its batch: see
-`relay.sealed_batches`.
+Without an explicit `receipts`, a message leaves the waiting table as soon as the broker has
+confirmed its batch: see `relay.sealed_batches`. By default, `watched_rows` then keeps it.
 
 The operations work in both SQLite and PostgreSQL.
 """

@@ -119,7 +119,9 @@ def read(
     busy = (yield from row_locks.lock(own, bases)) if locks else set()
     rows = yield Sql(
         "SELECT 'owed', seq, route, id, count, unsettled, due_ms, NULL::bytea"
-        f" FROM ciphermq_outbox_waiting WHERE {row_locks.without(own, busy)} UNION ALL SELECT"
+        f" FROM ciphermq_outbox_waiting WHERE {row_locks.without(own, busy)}"
+        # A row without `receipts` can lead to several queues, so one receipt must not settle it.
+        " AND receipts <> 0 UNION ALL SELECT"
         f" CASE WHEN {key_holds.IS_HOLD} THEN 'hold' WHEN code = 'cancelled' THEN 'cancelled'"
         " ELSE 'failed' END, seq, route, id, count, bits,"
         f" 0, NULL::bytea FROM ciphermq_outbox_failed WHERE {own}"

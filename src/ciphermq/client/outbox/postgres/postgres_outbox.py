@@ -39,8 +39,10 @@ class PostgresOutbox(OutboxBase):
             text, a SQLAlchemy engine, or Django's connection. `add` doesn't use it.
         identity: The sender's `Identity`, its directory or its name, as for `connect`. Rows are
             encrypted under it, and relays must connect with it.
-        receipts: True, or a `Receipts` with other settings: keep each message until its receiver
-            returns a receipt, and send it again if none comes.
+        receipts: By default, a message that doesn't go through an exchange is kept until its
+            receiver's receipt, for up to a week, and is resent if the broker loses its data. With
+            True, or a `Receipts` with other settings, a message is also resent if its receipt is
+            overdue, and `drain` waits for receipts. With False, it is deleted at the confirm.
         timeout: How long a statement on the Outbox's own connection may take.
         clock: Returns the time in seconds since 1970.
         prepare: Whether a psycopg connection may prepare the statement of `add`, so that PostgreSQL
@@ -58,7 +60,7 @@ class PostgresOutbox(OutboxBase):
         database: object,
         *,
         identity: Identity | str | Path,
-        receipts: bool | Receipts = False,
+        receipts: bool | Receipts | None = None,
         timeout: Seconds = limits.STORE_TIMEOUT,
         clock: Callable[[], float] = time.time,
         prepare: bool = False,
@@ -69,6 +71,7 @@ class PostgresOutbox(OutboxBase):
         store = PostgresOutboxStore(
             database, identity, policy, timeout=timeout, now=from_source(clock), prepare=prepare
         )
+        store.watches = receipts is None
         super().__init__(store)
 
     @property

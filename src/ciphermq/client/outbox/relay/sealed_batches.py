@@ -5,6 +5,7 @@ What becomes of the batch's waiting rows depends on their kind:
 
 - An unencrypted row is deleted when its batch is stored, since the batch now has its messages.
 - An encrypted row that asks for no receipt is deleted with its batch, after the confirmation.
+  If it is watched, `watched_rows` takes its payload first.
 - A row that asks for receipts stays after the confirmation: see `outcomes`.
 """
 
@@ -76,6 +77,8 @@ class SealedRow(msgspec.Struct, frozen=True, order=True):
     sealed_ms: int = 0
     kept: tuple[int, ...] = ()
     """The `seq` of each encrypted waiting row that the batch contains."""
+    store: str = ""
+    """Once the batch is confirmed, the store id of the broker that has confirmed it."""
 
     @classmethod
     def from_row(cls, row: tuple[Any, ...]) -> Self:

@@ -13,6 +13,7 @@ from typing import Any, Final, NamedTuple, TypeVar
 
 from ciphermq.client.database.index_hints import without_hints
 from ciphermq.client.database.operations import (
+    KEEP_GIVEN_SEQ,
     PARAMETER,
     ArraySql,
     CountedWrite,
@@ -83,7 +84,7 @@ def _bind(statement: Sql, rows_together: int) -> Iterable[_Bound]:
 
 def _bind_rows(statement: ArraySql, rows_together: int) -> Iterator[_Bound]:
     """Replace ``unnest`` with ``VALUES``, and yield a statement for every `rows_together` rows."""
-    before, names, after = _UNNEST.split(without_hints(statement.text))
+    before, names, after = _UNNEST.split(without_hints(statement.text).replace(KEEP_GIVEN_SEQ, ""))
     columns = ", ".join(f"column{n} AS {name}" for n, name in enumerate(names.split(","), 1))
     places = f"({', '.join('?' * len(statement.values))})"
     for start in range(0, len(statement.rows), rows_together):
