@@ -337,6 +337,7 @@ groups:
           summary: "A message has waited for {{ $value | humanizeDuration }} in the Outbox of {{ $labels.instance }}"
           action: >-
             At the sender, `ciphermq outbox status "$DATABASE_URL"` names the receiver, and prints the commands for each stuck key.
+            If a key waits behind a rejected message, redrive or cancel that message.
             If a key waits behind a paused job, the receiver's log says why that job fails.
             If other receipts are owed, start the receiver. Otherwise the relay's log has the reason.
       - alert: CipherMQOutboxHasFailedMessages

@@ -29,8 +29,10 @@ OUTBOX_RUNBOOK = "runbooks/outbox"
 
 PAYMENTS = """
 class UnknownCard(Exception): ...
+class InvalidRequest(Exception): ...
 
-failures = {"outage": [ConnectionError] * 2, "unknown": [UnknownCard], "bug": [KeyError]}
+failures = {"outage": [ConnectionError] * 2, "invalid": [InvalidRequest], "bug": [KeyError]}
+failures["unknown"] = [UnknownCard]
 
 def charge(card, idempotency_key):
     if failures[card]:
@@ -129,13 +131,13 @@ def test_the_guides_failed_messages_are_dead_lettered_and_redriven(
     terminals.run(update.replace("5", "1"))
     terminals.save("payments.py", PAYMENTS)
     terminals.save("billing.py", "\n".join(programs("services/failures")))
-    for card in ("outage", "unknown", "bug"):
+    for card in ("outage", "unknown", "invalid", "bug"):
         sender.send(card)
     billing = terminals.start("ciphermq run billing:service").shows("charged outage")
-    billing.until(lambda: dead_letters(admin) == ["tries", "unknown-card"])
-    assert "unknown-card" in terminals.run(show)
+    billing.until(lambda: dead_letters(admin) == ["invalid-request", "tries"])
+    assert "invalid-request" in terminals.run(show)
     terminals.run(redrive)
-    billing.shows("charged bug").shows("charged unknown")
+    billing.shows("charged bug").shows("charged invalid")
 
 
 def test_the_guides_group_members_receive_the_groups_messages(

@@ -28,7 +28,7 @@ def test_retries_and_rejections_keep_each_keys_order(where, broker, shop, batch)
     broker.run(billing, database=where)
     with shop.transaction() as db:
         for number in range(12):
-            shop.send(db, Order(number), to="billing", key=number % 3)
+            shop.send(db, Order(number), to="billing", key=number % 3, on_reject="continue")
     broker.wait_until_idle(allow_errors=True)
     assert invoices(billing) == [number for number in range(12) if number != 4]
     assert sorted(calls, key=lambda it: it % 3) == sorted(calls, key=lambda it: (it % 3, it))

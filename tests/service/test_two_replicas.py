@@ -295,7 +295,8 @@ def test_a_rejection_frees_or_holds_its_key(
         return rejects(order, message, db) if order.id == 1 and not is_repaired.is_set() else None
 
     replicas.start(act)
-    first, second = place(shop, 1, 2, key="a", on_reject=on_reject)
+    options = {} if on_reject == "hold" else {"on_reject": on_reject}
+    first, second = place(shop, 1, 2, key="a", **options)
     until(lambda: shop.state(first).status == "rejected")
     (other,) = place(shop, 9, key="b")
     until(lambda: shop.state(other).status == "done")

@@ -13,7 +13,7 @@ from ciphermq.client.database.operations import together
 from ciphermq.client.outbox.order import key_holds
 from ciphermq.client.outbox import rejected_messages
 
-key_holds.add = rejected_messages.mark_as_services = lambda *_: together()
+key_holds.add = rejected_messages.enter = lambda *_: together()
 """
 
 

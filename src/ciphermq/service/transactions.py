@@ -105,6 +105,15 @@ class ServiceTransaction:
         return is_second and failures.library(db) in ("psycopg", "asyncpg")
 
 
+def note_send(transaction: ServiceTransaction) -> None:
+    """Report a send to the handler's message, if a handler of the sending service is running in its
+    transaction. `transaction` is any `Service.transaction` of that service, and is not begun.
+    """
+    outer = transaction._outer()  # noqa: SLF001
+    if outer is not None and outer.message is not None:
+        outer.message.note_send()
+
+
 def db_first(method: F) -> F:
     """Decorate a method that sends or cancels, so that it raises a clear error if `db` is missing,
     comes second, or is Flask-SQLAlchemy's extension object.

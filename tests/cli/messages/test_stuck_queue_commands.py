@@ -54,6 +54,7 @@ def test_one_dead_letter_is_shown_dropped_and_redriven(capsys: Capture) -> None:
     assert run(["dead", "redrive", "bob", ""]) == 2, "an unset variable must not mean all"
     assert run(["dead", "redrive", "bob", good.id]) == 3
     assert run(["dead", "drop", "bob", binary, "--yes"]) == 0
+    assert "`ciphermq outbox cancel`" in capsys.readouterr().err
     _, done = run_json(capsys, "dead", "redrive", "bob", bad)
     assert (done["messages"], done["left"]) == (1, 1)
     assert run_json(capsys, "dead", "list", "bob")[1][0]["broker_ids"] == [stays]

@@ -142,27 +142,25 @@ def test_done_overrules_only_a_rejection_of_the_same_delivery(report, who, route
 
 HOLD, CAROLS_HOLD = HoldEntry(3, BOB, BASE), HoldEntry(4, CAROL, BASE)
 HOLDS = {
-    "done": (receipt(done=1), NamedRows([owed()], holds=[HOLD, CAROLS_HOLD]), [HOLD], [True]),
-    "rejected": (receipt(rejected=1), NamedRows([owed()], holds=[HOLD]), [], [True]),
-    "done after a redrive": (receipt(done=1), NamedRows(holds=[HOLD]), [HOLD], []),
-    "another receiver's": (receipt(done=1), NamedRows([owed()], holds=[CAROLS_HOLD]), [], [False]),
-    "from before a restore": (receipt(done=1), NamedRows(holds=[HOLD], **RESTORED), [], []),
-    "its row is locked": (receipt(done=1), NamedRows(holds=[HOLD], has_locked_rows=True), [], []),
+    "done": (receipt(done=1), NamedRows([owed()], holds=[HOLD, CAROLS_HOLD]), [HOLD]),
+    "rejected": (receipt(rejected=1), NamedRows([owed()], holds=[HOLD]), []),
+    "done after a redrive": (receipt(done=1), NamedRows(holds=[HOLD]), [HOLD]),
+    "another receiver's": (receipt(done=1), NamedRows([owed()], holds=[CAROLS_HOLD]), []),
+    "from before a restore": (receipt(done=1), NamedRows(holds=[HOLD], **RESTORED), []),
+    "its row is locked": (receipt(done=1), NamedRows(holds=[HOLD], has_locked_rows=True), []),
     "another row is locked": (
         receipt(done=1),
         NamedRows([owed()], holds=[HOLD], has_locked_rows=True),
         [HOLD],
-        [True],
     ),
 }
-"""A receipt, the stored rows, the holds that end, and whether each answered row has a hold."""
+"""A receipt, the stored rows, and the holds that end."""
 
 
-@pytest.mark.parametrize(("report", "found", "ended", "have_holds"), HOLDS.values(), ids=HOLDS)
-def test_only_done_ends_a_hold(report, found, ended, have_holds):
+@pytest.mark.parametrize(("report", "found", "ended"), HOLDS.values(), ids=HOLDS)
+def test_only_done_ends_a_hold(report, found, ended):
     decision = decide(report, found, {}, ROUTES, NOW)
     assert list(decision.ended_holds.values()) == ended
-    assert [each.has_hold for each in decision.answered] == have_holds
     assert decision.hold_routes == [BOB] * (HOLD in found.holds)
 
 

@@ -322,7 +322,7 @@ def test_the_senders_key_waits_for_the_pause_and_attempts_are_the_queues(file, b
 
     service = failing_service(calls, lambda order: order.id == 1, backoff=backoff)
     broker.run(service, database=file)
-    first, _ = place(shop, 1, 2, key="customer")
+    first, _ = place(shop, 1, 2, key="customer", on_reject="continue")
     until(lambda: invoices(service) == [2])
     assert (calls, asked, shop.state(first).status) == ([1, 1, 1, 2], [1, 2], "rejected")
 

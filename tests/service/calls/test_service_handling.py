@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import re
 import sqlite3
 import sys
 import threading
@@ -24,6 +25,30 @@ from support.queues.services import (
     place,
 )
 from support.waiting import until
+
+
+@pytest.mark.parametrize("batch", [1, 4])
+def test_a_rejection_counts_its_sends_and_refuses_later_ones(where, broker, shop, caplog, batch):
+    service, refused = billing_service(), set()
+    audit = broker.connect_sync("audit")
+
+    @service.handler(senders="shop", batch=batch)
+    def handle(order: Order, db, message: Message):
+        for _ in range(order.id):
+            service.send(db, order, to="audit", receipts=False)
+        if order.id > 1:
+            message.reject("unwanted")
+            with service.transaction() as inner, pytest.raises(UsageError, match="`reject`"):
+                service.send(inner, order, to="audit", receipts=False)
+            refused.add(order.id)
+
+    broker.run(service, database=where)
+    place(shop, 1, 2, 3)
+    broker.wait_until_idle(allow_errors=True)
+
+    assert (refused, dead_letters(broker)) == ({2, 3}, [("unwanted", "")] * 2)
+    assert [each.text for each in audit.fetch(messages=9)] == ['{"id":1}']
+    assert sorted(re.findall(r"sends=(\d+)", caplog.text)) == ["2", "3"]
 
 
 def test_effect_and_answer_commit_together_or_not_at_all(where, broker, shop):

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from ciphermq._common import limits
-from ciphermq._common.hints import shell_words
+from ciphermq._common.hints import SENDERS_KEEP_MESSAGES, shell_words
 from ciphermq.cli.broker.dead_letter_ids import add_message_ids, for_each_copy
 from ciphermq.cli.broker.peek import (
     AllOption,
@@ -193,9 +193,14 @@ def drop(
     yes: YesOption = False,
     as_json: JsonOption = False,
 ) -> None:
-    """Delete one message's dead letters, for good. `ciphermq purge dead.QUEUE` deletes all."""
+    """Delete one message's dead letters. `ciphermq purge dead.QUEUE` deletes all.
+
+    A sending service keeps the message, and holds its ordering key, until `ciphermq outbox cancel`.
+    """
     dead = dead_queue(queue)
-    confirm(f"Delete the dead letter {message_id!r} from {dead!r}, for good?", yes=yes)
+    confirm(
+        f"{SENDERS_KEEP_MESSAGES} Delete the dead letter {message_id!r} from {dead!r}?", yes=yes
+    )
 
     async def delete(client: Client) -> int:
         drop_one = partial(client.drop_dead_letter, dead)
@@ -211,6 +216,8 @@ def drop(
     removed = administer(access, delete)
     said = f"{counted(removed, 'message')} removed from {dead!r}"
     report(said, {"queue": queue, "messages": removed}, as_json=as_json)
+    if yes:
+        print_note(SENDERS_KEEP_MESSAGES)
 
 
 @dead.command()

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from ciphermq._common import limits
+from ciphermq._common.hints import SENDERS_KEEP_MESSAGES
 from ciphermq.cli.broker.queue_listing import kind_of, print_queues
 from ciphermq.cli.common.connecting import administer, ask, list_rows
 from ciphermq.cli.common.connection_options import ConnectionOptions, with_administration
@@ -362,10 +363,15 @@ def purge(
     yes: YesOption = False,
     as_json: JsonOption = False,
 ) -> None:
-    """Remove all waiting messages from a queue, for good. Unacked messages stay."""
+    """Remove all waiting messages from a queue. Unacked messages stay.
+
+    A service resends its purged messages, unless `ciphermq outbox cancel` has cancelled them.
+    """
     from ciphermq.protocol.cmq2 import frames
 
-    confirm(f"Remove all messages that wait in {queue!r}, for good?", yes=yes)
+    confirm(f"{SENDERS_KEEP_MESSAGES} Remove all messages that wait in {queue!r}?", yes=yes)
     removed = ask(access, frames.Purge, queue=queue)
     said = f"{counted(removed, 'message')} removed from {queue!r}"
     report(said, {"queue": queue, "messages": removed}, as_json=as_json)
+    if removed and yes:
+        print_note(SENDERS_KEEP_MESSAGES)

@@ -8,7 +8,7 @@ from typing import Any, Final, TypeVar
 
 from msgspec.structs import replace
 
-from ciphermq._common.hints import shell_words
+from ciphermq._common.hints import SENDERS_KEEP_MESSAGES, shell_words
 from ciphermq._common.http.paging import TableField, page_number, paged_table
 from ciphermq._common.http.site import History
 from ciphermq._common.http.views import (
@@ -53,7 +53,7 @@ _REDRIVE: Final = PageAction(
 _PURGE: Final = PageAction(
     "purge",
     "Purge",
-    "Delete all messages that wait in {}? This can't be undone. Unacked messages stay.",
+    "Delete all messages that wait in {}? Unacked messages stay. " + SENDERS_KEEP_MESSAGES,
     destructive=True,
 )
 _PAUSE: Final = PageAction(

@@ -42,6 +42,7 @@ class HandlerMessage(Message):
         "_sends_at_once",
         "invalid_because",
         "requested_settlement",
+        "sends",
         "was_handled",
     )
 
@@ -56,6 +57,8 @@ class HandlerMessage(Message):
         """The log's fields that say why the payload can't be decoded, or None."""
         self.was_handled = False
         """Whether the transaction has begun and the handler has been called."""
+        self.sends = 0
+        """How many messages the handler has sent in its transaction."""
         self._is_async = is_async
         self._replies: list[Callable[[], Any]] = []
         self._sends_at_once = False
@@ -72,6 +75,16 @@ class HandlerMessage(Message):
         is_late = self.settling.timed_out & self.bits and self.requested_settlement is None
         if is_late or not self.settled:
             self.requested_settlement = settlement
+
+    def note_send(self) -> None:
+        """Count a send in the handler's transaction, or refuse it if the handler has rejected."""
+        requested = self.requested_settlement
+        if requested is not None and requested.action is Disposition.REJECT:
+            raise UsageError(
+                "`reject` rolls the handler's transaction back, so this message would never be "
+                "sent: to answer a refusal, send the answer and return without `reject`"
+            )
+        self.sends += 1
 
     def reply(
         self,

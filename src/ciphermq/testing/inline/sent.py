@@ -43,7 +43,7 @@ class SentMessage:
     due_at: datetime | None
     expires_at: datetime | None
     topic: str | None = None
-    on_reject: str = "continue"
+    on_reject: str = "hold"
 
     @property
     def text(self) -> str:

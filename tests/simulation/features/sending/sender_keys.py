@@ -17,6 +17,8 @@ from typing import Any, Final, Literal, NamedTuple
 from unittest.mock import DEFAULT, patch
 
 import ciphermq
+from ciphermq._common.clock import now_ms
+from ciphermq.client.outbox import rejected_messages
 from ciphermq.client.outbox.base import store_of
 from ciphermq.client.outbox.order import key_order
 from ciphermq.client.outbox.recovery import lost_messages
@@ -56,11 +58,16 @@ class KeyedMessages:
     """By the messages' numbers, which are in the order of their commits."""
     endings: list[Ending] = field(default_factory=list)
     """In their order. A message that was rejected or given up may be handled later."""
+    holding: set[int] = field(default_factory=set)
+    """The numbers of the messages that block their keys if they are rejected."""
     digests: set[bytes] = field(default_factory=set)
     """What stands for the keys in the sender's database."""
     stuck: list[str] = field(default_factory=list)
     accepted: list[str] = field(default_factory=list)
     """The arguments that were not refused together with a key."""
+
+    def frees_key(self, ending: Ending) -> bool:
+        return ending.how != "rejected" or ending.number not in self.holding
 
     def ahead_of(self, sent: Sent, receiver: str, ledger: Ledger) -> list[int]:
         """The earlier messages with its key, for that receiver."""
@@ -149,7 +156,7 @@ class KeyedSender(Application):
         return None if self._is_empty else "the Outbox is not empty"
 
     def _open(self) -> list[tuple[Sent, str]]:
-        ended = {each[:2] for each in self._record.endings}
+        ended = {each[:2] for each in self._record.endings if self._record.frees_key(each)}
         owed = ((sent, name) for sent in self._by_id.values() for name in sent.queues)
         return [(sent, name) for sent, name in owed if (sent.number, name) not in ended]
 
@@ -167,6 +174,7 @@ class KeyedSender(Application):
                 for to in sorted(self._to_resend):
                     self._resend(to)
                 while True:
+                    self._cancel_rejected()
                     self._retry_once_all_else_has_ended()
                     self._is_empty = not (self._outbox.promised or self._failed())
                     await asyncio.sleep(_POLL)
@@ -180,6 +188,11 @@ class KeyedSender(Application):
                     sent.outcome = "not stored"
                     sent.options["key"] = pick(self._keys) if self.choices.random() < 0.9 else None
                     sent.options["delay"] = pick((0.1, 1)) if self.choices.random() < 0.1 else None
+                    if self.choices.random() < 0.5:
+                        sent.options["on_reject"] = "continue"
+                    elif sent.options["key"] is not None:
+                        sent.options["on_reject"] = "hold"
+                        self._record.holding.add(sent.number)
                     added.append((self._add(db, sent), sent))
                 if self.choices.random() < 0.1:
                     self._try_what_is_refused(db)
@@ -253,6 +266,12 @@ class KeyedSender(Application):
             sent = self._by_id[message_id]
             for receiver in sent.queues:
                 _end(self.world, Ending(sent.number, receiver, "cancelled"))
+
+    def _cancel_rejected(self) -> None:
+        """Cancel the rejected messages that block their keys."""
+        for each in store_of(self._outbox).read(rejected_messages.listed(now_ms())):
+            if each.holds_key:
+                self._cancel(each.message_id)
 
     def _failed(self) -> list[tuple[str, str]]:
         """The ids and receivers of the failed messages that hold their keys."""
@@ -339,9 +358,9 @@ def _end(world: World, ending: Ending) -> None:
 
 @with_any_broker
 def the_messages_of_a_senders_key_take_effect_in_order(ledger: Ledger) -> Iterator[str]:
-    """A message overtakes only those that were rejected or given up before."""
+    """A message overtakes only those that were given up, or rejected with "continue", before."""
     record, ended = ledger.record(KeyedMessages), set()
-    for number, receiver, how in record.endings:
+    for number, receiver, how in filter(record.frees_key, record.endings):
         ended.add((number, receiver))
         sent = ledger.sent[number]
         for earlier in record.ahead_of(sent, receiver, ledger) if how == "handled" else ():
@@ -351,7 +370,9 @@ def the_messages_of_a_senders_key_take_effect_in_order(ledger: Ledger) -> Iterat
 
 @with_any_broker
 def no_key_stays_stuck_once_the_broker_behaves(ledger: Ledger) -> Iterator[str]:
-    """The sender's only help is to retry the messages that have failed, and to finish a resend."""
+    """The sender's only help is to retry failed messages, cancel rejected ones, and finish a
+    resend.
+    """
     yield from ledger.record(KeyedMessages).stuck
 
 
@@ -384,6 +405,14 @@ def _overtaken(ledger: Ledger) -> None:
 def _rejected_only_afterwards(ledger: Ledger) -> None:
     _overtaken(ledger)
     ledger.record(KeyedMessages).endings[1] = Ending(0, "bob", "rejected")
+
+
+@breach_of(the_messages_of_a_senders_key_take_effect_in_order)
+def _overtaken_while_rejected(ledger: Ledger) -> None:
+    _overtaken(ledger)
+    record = ledger.record(KeyedMessages)
+    record.holding.add(0)
+    record.endings.insert(0, Ending(0, "bob", "rejected"))
 
 
 @breach_of(no_key_stays_stuck_once_the_broker_behaves)

@@ -61,8 +61,6 @@ class AnsweredRow(NamedTuple):
     row: OwedRow | FailedEntry
     done: Bitmap
     rejected: Bitmap
-    has_hold: bool
-    """Whether a rejection keeps the message's ordering key blocked."""
 
     @property
     def remaining(self) -> Bitmap:
@@ -147,7 +145,7 @@ def decide(
         if its_rejected and isinstance(row, FailedEntry) and row.is_cancelled:
             its_rejected &= _put_back_since(row, found.owed)
         if (its_done or its_rejected) and row.route in own:
-            answered.append(AnsweredRow(row, its_done, its_rejected, row.base in holds))
+            answered.append(AnsweredRow(row, its_done, its_rejected))
 
     # Rule 6. A message with an ordering key is alone in its row, and so has the first bit.
     ended_holds = {base: hold for base, hold in holds.items() if done[base] & 1}

@@ -46,8 +46,8 @@ _COUNT_TIMEOUT: Final = 3.0
 
 _REJECTED_PER_SECOND: Final = 5
 """How many rejected messages the metrics may read per second, on average. Counting one takes
-several look-ups, and they are kept for a week. So the more there are, the longer their count is
-reused.
+several look-ups, and they are kept until they are done or cancelled. So the more there are, the
+longer their count is reused.
 """
 _LONGEST_REUSE: Final = 300.0
 """The most seconds for which the count of rejected messages is reused, so that the metric soon
