@@ -77,7 +77,10 @@ def test_revoke_prints_the_serial_the_crl_and_where_it_was_installed(
     assert "CRL 2" in out
     assert f"{deployment.server_dir}\n" in out
     assert str(deployment.ca_dir / "crl.pem") in out
-    assert err == ""
+    (warning,) = err.splitlines()
+    assert "waiting messages of alice become unreadable" in warning
+    assert "`ciphermq peek QUEUE --all`" in warning
+    assert said(capsys, 0, "ca", "revoke", "alice")[1] == ""
 
 
 def test_a_repeated_revocation_changes_nothing_but_installs_the_crl(
@@ -130,7 +133,7 @@ def test_one_certificate_by_serial_or_file_leaves_the_others(
     assert rows[names.format_serial(newer)]["status"] == "valid"
     file = deployment.identity("alice") / "cert.pem"
     _, err = said(capsys, 0, "ca", "revoke", str(file))
-    assert err == ""
+    assert "still has a valid certificate" not in err
     rows = {row["serial"]: row for row in run_json(capsys, "ca", "list", "alice")[1]}
     assert rows[names.format_serial(newer)]["status"] == "revoked"
 

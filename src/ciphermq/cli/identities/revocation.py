@@ -98,8 +98,8 @@ def revoke(
     """Revoke certificates for good, and install the new revocation list (CRL) on this machine.
 
     A running broker with the new CRL disconnects the revoked clients within seconds, and receivers
-    refuse those clients' messages. If one of the arguments matches no certificate, nothing is done.
-    The command can be repeated.
+    refuse those clients' messages, including the ones that already wait in queues. If one of the
+    arguments matches no certificate, nothing is done. The command can be repeated.
     """
     from ciphermq.crypto.pki import revoke as revoking
     from ciphermq.deployment import Deployment
@@ -107,8 +107,10 @@ def revoke(
     deployment = Deployment(home_directory(home))
     flag = revoking.reason_named(reason)
     targets = revoking.find(deployment.authority(), what, unknown=unknown)
+    # These warnings come before the prompt for the passphrase, so that a person can still press
+    # Ctrl-C.
+    _warn_of_waiting_messages(deployment.authority(), targets, home_option(home))
     if flag.value == "superseded":
-        # This comes before the prompt for the passphrase, so that a person can still press Ctrl-C.
         _warn_unless_superseded(deployment.authority(), targets)
     authority = open_authority(deployment, passphrase_file)
     before = authority.revocation_list()
@@ -247,6 +249,22 @@ def _warn_of_renewals(authority: CaDirectory, targets: list[RevocationTarget], a
         )
 
 
+def _warn_of_waiting_messages(
+    authority: CaDirectory, targets: list[RevocationTarget], at: str
+) -> None:
+    """Say what the revocation destroys. The CA's machine may be offline, so no broker is asked."""
+    revoked = authority.revocation_list().serials
+    issued = [each.issued for each in targets if each.issued and each.serial not in revoked]
+    senders = sorted({each.name for each in issued if each.is_client and not each.only_connects})
+    if senders:
+        print(
+            f"warning: waiting messages of {printable(', '.join(senders))} become unreadable if a "
+            f"revoked certificate has signed them. `ciphermq queues list{at}` shows where messages "
+            f"wait, and `ciphermq peek QUEUE --all{at}` who has sent them",
+            file=sys.stderr,
+        )
+
+
 def _warn_unless_superseded(authority: CaDirectory, targets: list[RevocationTarget]) -> None:
     """Warn of each target that is a client's newest certificate.
 
@@ -261,9 +279,8 @@ def _warn_unless_superseded(authority: CaDirectory, targets: list[RevocationTarg
         if newest is not None and newest.certificate.serial_number == target.serial:
             print(
                 f"warning: this is the newest certificate of {name}, so nothing has superseded it. "
-                "Receivers refuse all that a revoked certificate has signed, including waiting "
-                "reminders. After a change of key, revoke the old serial number, which "
-                "`ciphermq ca list` shows",
+                "After a change of key, revoke the old serial number, which `ciphermq ca list` "
+                "shows",
                 file=sys.stderr,
             )
 
