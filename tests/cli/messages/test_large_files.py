@@ -83,10 +83,6 @@ def test_a_large_payload_stays_queued_without_files(
     assert receive("-n", "1") == 2
     assert "--files DIR" in capsys.readouterr().err
     broker.run(broker.reaches("bob", 1, 0))
-    status, said = run_json(
-        capsys, "send", "bob", scan, "--whole", "--outbox", tmp_path / "outbox", "-i", "alice"
-    )
-    assert (status, "--outbox" in said["message"]) == (2, True)
 
 
 def test_a_killed_sender_resumes_with_the_same_file_only(

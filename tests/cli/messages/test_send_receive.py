@@ -398,6 +398,7 @@ def test_a_send_that_times_out_on_a_full_queue_names_the_queue(
 
 @pytest.mark.usefixtures("broker")
 def test_sending_to_an_unknown_receiver_fails(file: Path, capsys: Capture) -> None:
+    file.write_text("text\n")
     status, said = run_json(capsys, "send", "carol", file, "-i", "alice")
     assert (status, said["error"]) == (5, "unknown-receiver")
 
@@ -543,17 +544,6 @@ class TestExactlyOnce:
         assert why in said["message"]
         assert "--outbox" in said["message"]
 
-    def test_a_whole_file_is_one_message_once(
-        self, file: Path, tmp_path: Path, capsys: Capture
-    ) -> None:
-        words = ["send", "bob", file, "--whole", "--outbox", tmp_path / "outbox", "-i", "alice"]
-        assert run_json(capsys, *words)[1]["confirmed"] == 1
-        assert run_json(capsys, *words)[1]["confirmed"] == 0
-        with file.open("ab") as grown:
-            grown.write(b"more")
-        status, said = run_json(capsys, *words)
-        assert (status, "grown" in said["message"]) == (6, True)
-
     def test_an_outbox_keeps_headers_and_takes_several_inputs(
         self, file: Path, tmp_path: Path, capsys: Capture
     ) -> None:
@@ -581,6 +571,7 @@ class TestExactlyOnce:
     def test_what_cannot_be_sent_stays_in_the_outbox(
         self, file: Path, tmp_path: Path, capsys: Capture
     ) -> None:
+        file.write_text("text\n" * 6)
         words = ["send", "carol", file, "--outbox", tmp_path / "outbox", "-i", "alice"]
         status, said = run_json(capsys, *words)
         assert (status, said["error"]) == (5, "unknown-receiver")

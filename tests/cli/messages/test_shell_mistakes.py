@@ -56,6 +56,16 @@ def test_send_names_whole_for_an_indented_document(broker, tmp_path: Path, capsy
         assert err.count("--whole") == (count > 1)
 
 
+@pytest.mark.parametrize(
+    ("content", "warnings"), [(b"%PDF-1.7\n1 0 obj\n", 1), (b"PK\n\3\0\n", 1), (b"caf\xe9\n\n", 0)]
+)
+def test_send_names_whole_for_a_binary_file(broker, tmp_path: Path, capsys, content, warnings):
+    (tmp_path / "in").write_bytes(content)
+    for options in ([], ["--outbox", str(tmp_path / "out.db")]):
+        assert send("bob", tmp_path / "in", *options) == 0
+        assert capsys.readouterr().err.count("--whole") == warnings
+
+
 def test_only_a_document_of_several_lines_counts_as_one() -> None:
     documents = [ORDER, "\ufeff\r\n{\r\n", '{"id": 2,\n "n": 1}\n', "[\n  1,\n"]
     others = ["", '{"id": 1}\n\n', '{"id": 1}\n{"id": 2}\n', "[info] a\n[info] b\n", "[[\n" * 9999]

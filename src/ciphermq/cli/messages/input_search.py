@@ -59,10 +59,10 @@ class Positions(Protocol):
         """Make the position of `former` the position of `path`, and leave `former` without one."""
 
 
-def relative_path(positions: Positions, path: str) -> bytes:
-    """Return the way from the folder of `positions` to `path`."""
+def relative_path(folder: Path, path: str) -> bytes:
+    """Return the way from the positions' `folder` to `path`."""
     try:
-        return os.fsencode(os.path.relpath(path, positions.folder))
+        return os.fsencode(os.path.relpath(path, folder))
     except ValueError:  # on Windows, no way leads to another drive
         return os.fsencode(path)
 
@@ -95,7 +95,7 @@ async def _moved_together(positions: Positions, name: str, path: str) -> str | N
 
     `path` has that input's content now.
     """
-    relative = relative_path(positions, name)
+    relative = relative_path(positions.folder, name)
     paths = [each.path for each in positions.inputs() if each.relative_path == relative]
     for former in paths:
         if await positions.bytes_sent(path, former):

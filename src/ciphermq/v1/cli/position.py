@@ -20,7 +20,7 @@ from typing import Literal, Self
 import msgspec
 
 from ciphermq._common import disk, system
-from ciphermq._common.presence import exists
+from ciphermq._common.presence import exists, matching
 from ciphermq.cli.messages.input_search import SentInput, relative_path
 from ciphermq.errors import StoreError, StoreNotWritten, UsageError
 from ciphermq.v1.cli.log_file import LogFile
@@ -132,7 +132,7 @@ class PositionFiles:
     def save(self, path: str, position: Position) -> None:
         """Store `position` durably. The caller holds the lock of `path`."""
         position.path = path
-        position.relative_path = os.fsdecode(relative_path(self, path))
+        position.relative_path = os.fsdecode(relative_path(self.folder, path))
         # Unlike msgspec, `json` can write a file name that is not UTF-8.
         text = json.dumps(msgspec.to_builtins(position), indent=1)
         with disk.writing(file := self._file(path), StoreNotWritten):
@@ -153,7 +153,7 @@ class PositionFiles:
 
     def inputs(self) -> list[SentInput]:
         found = []
-        for file in self.folder.glob("*.position"):
+        for file in matching(self.folder, "*.position"):
             with suppress(StoreError):  # a damaged position stops only its own input
                 each = _read(file)
                 if file == self._file(each.path):

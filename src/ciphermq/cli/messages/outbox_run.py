@@ -1,0 +1,190 @@
+"""The work of ``ciphermq send --outbox``: fills an Outbox, and relays it until it is confirmed."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from abc import ABC, abstractmethod
+from collections.abc import Coroutine
+from contextlib import closing, suppress
+from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
+
+from ciphermq._common import limits, system
+from ciphermq.cli.messages.input import Input
+from ciphermq.cli.messages.input_position import InputPosition, OutboxPositions
+from ciphermq.cli.messages.input_search import follow_move, follow_rotation
+from ciphermq.cli.messages.lines import InputLines
+from ciphermq.cli.messages.send_run import Advance, SendPlan, next_lines, warn
+from ciphermq.client.identity.outbox_holds import hold_file
+from ciphermq.client.outbox.base import store_of
+from ciphermq.errors import WaitTimeout
+
+if TYPE_CHECKING:
+    from ciphermq.client.client import Client
+    from ciphermq.client.outbox.relay.relay import Relay
+    from ciphermq.client.outbox.sqlite.sqlite_outbox import Outbox
+    from ciphermq.client.outbox.sqlite.sqlite_store import SqliteOutboxStore
+
+T = TypeVar("T")
+
+_MAX_BACKLOG: Final = 64 * limits.MIB
+"""After adding this many bytes to an Outbox, a run waits until the relay has sent them. This limits
+the size of the Outbox's file.
+"""
+
+
+def convert_outbox(outbox: Outbox, plan: SendPlan) -> None:
+    """Encrypt an Outbox that was never encrypted. Call this as soon as its relay has started.
+
+    The relay has then locked the Outbox, so no older ``ciphermq send`` is adding plaintext to it.
+    The relay reads its first rows only when the caller next awaits.
+    """
+    if not plan.refuses_plaintext:
+        cast("SqliteOutboxStore", store_of(outbox)).convert_if_unencrypted()
+
+
+class OutboxRun(ABC):
+    """One run through an Outbox. Its counters are correct even after an error or Ctrl-C."""
+
+    def __init__(
+        self, plan: SendPlan, outbox: Outbox, client: Client, advance: Advance | None
+    ) -> None:
+        self.confirmed = 0
+        """Messages confirmed in this run."""
+        self.total = 0
+        """How many of the input's messages have been read so far, including those of earlier runs.
+        """
+        self._plan = plan
+        self._outbox = outbox
+        self._client = client
+        self._advance = advance
+        self._relay: Relay = client.relay(outbox, patient=False, progress=self._confirmed_so_far)
+        self._relayed = 0
+        self._backlog = 0
+        self._timeout: asyncio.Timeout | None = None
+
+    async def send(self) -> None:
+        """Add the unsent part of the input to the Outbox, and send all of the Outbox's messages.
+
+        Raises `WaitTimeout`, or the broker's refusal, if nothing is confirmed for too long.
+        Unconfirmed messages stay in the Outbox.
+        """
+        async with self._relay:
+            convert_outbox(self._outbox, self._plan)
+            # Look up what was sent only after the relay has locked the Outbox. Until then, another
+            # `ciphermq send` could still send more of the same input.
+            await self._add_input()
+            await self._wait_until_confirmed()
+        # An Outbox has a file that keeps the identity's old keys from being deleted. No message
+        # that needs those keys is left, so remove the file.
+        if not self._outbox.failed():
+            with suppress(OSError):
+                keys = self._client.identity.keys
+                system.unlink(hold_file(keys, str(self._outbox.path)))
+
+    @abstractmethod
+    async def _add_input(self) -> None:
+        """Add the messages that no earlier run has added."""
+
+    async def _limit_backlog(self, added: int) -> None:
+        """Count the bytes that were just added, and wait for the relay if it is far behind."""
+        self._backlog += added
+        if self._backlog > _MAX_BACKLOG:
+            await self._wait_until_confirmed()
+
+    async def _read_unless_relay_fails(self, reading: Coroutine[Any, Any, T]) -> T:
+        """Wait for input, and raise the relay's error if it fails meanwhile."""
+        task = asyncio.ensure_future(reading)
+        sending = asyncio.ensure_future(self._relay.drained())
+        try:
+            await asyncio.wait((task, sending), return_when=asyncio.FIRST_COMPLETED)
+            if sending.done():
+                sending.result()
+            return await task
+        finally:
+            task.cancel()
+            sending.cancel()
+
+    async def _wait_until_confirmed(self) -> None:
+        """Wait until everything is confirmed. Fail if no confirm arrives for `confirm_timeout`."""
+        limit, client = self._plan.confirm_timeout, self._client
+        try:
+            async with asyncio.timeout(limit) as self._timeout:
+                await self._relay.drained()
+        except TimeoutError:
+            refusal = self._relay.refusal
+            if refusal is not None:
+                state = f"refuses it for now: {refusal}"
+            else:
+                state = "is connected but does not answer"
+                state = state if client.connected else "is not connected"
+            kind = WaitTimeout if refusal is None else type(refusal)
+            raise kind(
+                f"no confirmation within {limit:g} s: the broker at {client.url} {state}; what is "
+                "not confirmed is in the Outbox, and the same command resumes it"
+            ) from None
+        finally:
+            self._timeout = None
+        self._backlog = 0
+
+    def _confirmed_so_far(self, relayed: int) -> None:
+        self.confirmed += relayed - self._relayed
+        self._relayed = relayed
+        if self._timeout is not None:
+            now = asyncio.get_running_loop().time()
+            self._timeout.reschedule(now + self._plan.confirm_timeout)
+
+
+class LineRun(OutboxRun):
+    """Sends each line of one input, from where earlier runs have stopped.
+
+    `send` raises `StoreError` if the input differs from the one that an earlier run began to send.
+    """
+
+    async def _add_input(self) -> None:
+        outbox, plan = self._outbox, self._plan
+        positions = OutboxPositions(outbox, outbox.path, self._source_key)
+        with closing(Input(plan.files[0])) as source:
+            position = await self._resume(source, positions)
+            self.total = position.messages
+            lines = InputLines(source, offset=position.offset, count=position.messages)
+            while found := await self._read_unless_relay_fails(self._next(source, lines, position)):
+                with outbox.transaction() as database:
+                    outbox.add_many(plan.messages(found), **plan.outbox_options)
+                    position.advance(database, found)
+                    positions.record(database, source)
+                self.total = position.messages
+                await self._limit_backlog(sum(map(len, found)))
+
+    async def _resume(self, source: Input, positions: OutboxPositions) -> InputPosition:
+        """Move the input to where earlier runs have stopped."""
+        name = source.name
+        if source.is_named_file and (former := await follow_move(positions, name, source.status())):
+            warn(f"{name} was sent as {former} before it moved, so only its rest is sent")
+        if former := await follow_rotation(positions, name):
+            warn(f"{name} was sent as {former} before its rotation, so only its rest is sent")
+        position = positions.of(name)
+        await position.find(source)
+        if position.begun:
+            with self._outbox.transaction() as database:
+                positions.record(database, source)
+        return position
+
+    async def _next(self, source: Input, lines: InputLines, position: InputPosition) -> list[bytes]:
+        """Return the next messages for the Outbox, or an empty list at the end of the input."""
+        found = await source.reading(lambda: next_lines(lines, source, self._advance))
+        if found and self._plan.complete_lines and not found[-1].endswith(b"\n"):
+            found.pop()
+            warn(f"line {lines.count} has no line feed yet, and is left for the next run")
+        if found and position.is_within_line:
+            warn(
+                f"line {position.messages} was incomplete when an earlier run sent it, so its "
+                "rest is a second message. Send a file that is still being written with "
+                "--complete-lines"
+            )
+        return found
+
+    def _source_key(self, name: str) -> str:
+        """Return the key that identifies an input and its destination in an Outbox."""
+        plan = self._plan
+        return json.dumps([name, list(plan.to), plan.queue, plan.exchange, plan.key, plan.whole])
