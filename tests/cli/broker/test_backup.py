@@ -10,12 +10,15 @@ from pathlib import Path
 
 import pytest
 
+import ciphermq
+from ciphermq.cli.common.errors import STORED
 from ciphermq.cli.main import run
 from ciphermq.server.catalog import AtRestKey, SqliteCatalog
 from ciphermq.server.journal import tools
 from ciphermq.server.journal.format import BLOCK_SIZE
 from cli.live import copied_deployment
 from cli.stored import Writer, damage, run_json, write_state
+from support.queues.background import background_broker
 from support.queues.deployment import Deployment, make_deployment
 
 
@@ -46,6 +49,34 @@ def test_a_backup_of_a_whole_deployment_names_the_path_that_works(
     error = capsys.readouterr().err
     assert "ciphermq init" not in error
     assert run(["backup", error.split()[-1], str(tmp_path / "backup")]) == 0
+
+
+@pytest.mark.parametrize("loss", ["one bit", "the last message"])
+def test_a_backup_never_omits_a_message_that_was_just_confirmed(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], loss: str
+) -> None:
+    made = make_deployment(tmp_path / "home", ["alice"])
+    with (
+        background_broker(made) as broker,
+        ciphermq.sync.connect(broker.url, identity=made.load("alice")) as alice,
+    ):
+        alice.register_key()
+        alice.sender("alice").send("the first order")
+        (segment,) = made.server_dir.glob("data/journal/segment-*")
+        start = segment.stat().st_size
+        alice.sender("alice").send("the last order")
+        group = segment.read_bytes()[start:]
+        with segment.open("r+b") as file:
+            file.seek(start)
+            flipped = group[:-1] + bytes([group[-1] ^ 1])
+            file.write(flipped if loss == "one bit" else bytes(len(group)))
+        for words in (
+            ["backup", str(made.server_dir), str(tmp_path / "backup")],
+            ["journal", "verify", str(made.server_dir)],
+        ):
+            capsys.readouterr()
+            assert run(words) == STORED
+            assert segment.name in "".join(capsys.readouterr())
 
 
 def test_a_backup_is_restored_whole(

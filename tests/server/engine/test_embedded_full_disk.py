@@ -106,7 +106,7 @@ Start = Callable[..., Awaitable[Rig]]
 
 @pytest.fixture
 async def start(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Start]:
-    monkeypatch.setattr(journal_store, "_PROBE_EVERY", 0.01)
+    monkeypatch.setattr(journal_store, "RECORD_EVERY", 0.01)
     monkeypatch.setattr("ciphermq.server.journal.writer._CHECK_EVERY", 0.0)
     monkeypatch.setattr("ciphermq.server.engine.embedded.journal_store.ACK_WAIT", 0.0)
     rigs: list[Rig] = []

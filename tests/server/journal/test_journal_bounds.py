@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import errno
 import random
 from collections.abc import Callable
 from pathlib import Path
@@ -19,12 +20,14 @@ from ciphermq.server.journal.repair import repair
 from ciphermq.server.journal.scan import walk
 from ciphermq.server.journal.segments import segment_path
 from ciphermq.server.journal.tools import verify
+from ciphermq.server.journal.writer import Probe, Rotate
 from server.helpers.journal_harness import (
     DIRECTORY,
     Log,
     Owner,
     Threaded,
     drop_as_a_broker,
+    force_zeros,
     found_on,
     open_log,
     segment_contents,
@@ -123,6 +126,89 @@ def test_after_an_orderly_stop_a_bad_last_payload_is_not_cut_off() -> None:
     assert location is not None
     with pytest.raises(PayloadDamaged):
         journal.read(location)
+
+
+def with_an_unrecorded_end(disk: SimDisk) -> Owner:
+    owner = Owner(disk)
+    for number in range(12):
+        owner.append(1, b"meta %d" % number, bytes([number + 1]) * 900)
+        owner.drain()
+    assert BoundsFile(disk, DIRECTORY).synced < owner.journal.stats().groups
+    return owner
+
+
+def probe(owner: Owner) -> None:
+    owner.journal.probe()
+    owner.drain()
+
+
+@pytest.mark.parametrize("zeros", [0, 3000])
+@pytest.mark.parametrize("damage", ["flipped", "zeroed", "cut off"])
+def test_damage_before_the_recorded_end_is_never_an_unfinished_write(
+    monkeypatch: pytest.MonkeyPatch, zeros: int, damage: str
+) -> None:
+    force_zeros(monkeypatch, zeros)
+    running = SimDisk()
+    owner = with_an_unrecorded_end(running)
+    probe(owner)
+    *_, (scan, last) = walk(running, DIRECTORY, print)
+    for at in (*range(BLOCK_SIZE, last.end, 53), last.start, last.end - 1):
+        disk = running.after_crash("nothing")
+        content = disk.content(scan.path)
+        if damage == "flipped":
+            content[at] ^= 1
+        else:
+            content[at:] = bytes(len(content) - at) if damage == "zeroed" else b""
+        found = verify(DIRECTORY, files=disk)
+        assert found.problems
+        assert found.torn is None
+        # An owner reads every payload that its start has found.
+        with pytest.raises((JournalDamaged, PayloadDamaged)):
+            Owner(disk)
+
+
+def test_an_idle_journal_writes_nothing() -> None:
+    disk = SimDisk()
+    owner = with_an_unrecorded_end(disk)
+    disk.calls.clear()
+    for _ in range(3):
+        probe(owner)
+    assert disk.calls == ["write", "sync"]
+
+
+def test_the_recorded_end_is_never_in_a_segment_without_groups() -> None:
+    disk = SimDisk()
+    owner = with_an_unrecorded_end(disk)
+    for command in (Rotate(), Probe()):
+        owner.journal.stepped.queue.put(command)
+    owner.drain()
+    assert found_on(disk.after_crash("nothing")) == owner.written
+
+
+@pytest.mark.parametrize("call", ["write", "sync"])
+@pytest.mark.parametrize("code", [errno.ENOSPC, errno.EMFILE, errno.EIO])
+def test_only_a_failing_disk_stops_a_journal_that_records_its_end(call: str, code: int) -> None:
+    disk = SimDisk()
+    owner = with_an_unrecorded_end(disk)
+    disk.fault = lambda name, _number: OSError(code, "refused") if name == call else None
+    probe(owner)
+    disk.fault = None
+    probe(owner)
+    after = disk.after_crash("nothing")
+    if code == errno.EIO:
+        assert isinstance(owner.failure, JournalFailed)
+    else:
+        assert owner.failure is None
+        assert BoundsFile(after, DIRECTORY).synced == owner.journal.stats().groups
+    assert found_on(after) == owner.written
+
+
+def test_a_running_journal_replaces_its_deleted_bounds() -> None:
+    disk = SimDisk()
+    owner = with_an_unrecorded_end(disk)
+    disk.unlink(BOUNDS)
+    probe(owner)
+    assert BoundsFile(disk, DIRECTORY).journal_id == owner.journal.identity
 
 
 def test_a_deleted_oldest_segment_is_accepted_on_a_full_disk() -> None:

@@ -49,6 +49,7 @@ def plain(run: Run) -> None:
     owner = run.open()
     for size in (0, 10, 700, 3000, 5000):
         owner.append(1, b"alone", b"a" * size)
+        owner.journal.probe()
         owner.drain()
     for i in range(16):
         owner.append(2, b"meta %d" % i * (i + 1))
@@ -70,6 +71,8 @@ def full(run: Run) -> None:
     for i in range(12):
         owner.append(1, b"payload %d" % i, b"p" * 5000)
         owner.append(2, b"ack %d" % i)
+        if i % 4 == 3:
+            owner.journal.probe()
         owner.drain()
     owner.release_before(owner.confirmed)
     owner.journal.stepped._next_remake = 0.0
@@ -108,6 +111,7 @@ def restarts(run: Run) -> None:
     for i in range(4):
         owner = run.open()
         owner.append(1, b"life %d" % i, b"x" * 1500)
+        owner.journal.probe()
         owner.drain()
         owner.append(2, b"never written")
         if not run.disk.dead:

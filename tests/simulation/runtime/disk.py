@@ -31,6 +31,8 @@ class Drive:
         """Whether it was full or has reported an error during the life of this process."""
         self.on_new_name: Callable[[], None] = lambda: None
         """Called after a file was renamed or deleted, which ends most kinds of upkeep."""
+        self.on_write: Callable[[Path], None] = lambda _: None
+        """Called after the broker has written to a file, and before it syncs the file."""
         self.stalls: Callable[[Path], bool] = lambda _: False
         """Whether the next change in a directory takes several times as long as a sync."""
         self.stalled = 0
@@ -47,6 +49,10 @@ class Drive:
     def contents(self) -> dict[Path, bytes]:
         """All files."""
         return self._disk.contents()
+
+    def copy(self, *, synced_only: bool) -> SimDisk:
+        """The disk as a power cut would leave it now, with none or all of the unsynced writes."""
+        return self._disk.after_crash("nothing" if synced_only else "all")
 
     def free(self) -> int:
         """The free bytes."""
@@ -99,6 +105,8 @@ class Drive:
         result = getattr(self._disk, name)(*arguments, **options)
         if name == "open":
             self._opened[result] = arguments[0]
+        if name == "pwritev" and in_simulated_thread():
+            self.on_write(self._opened[arguments[0]])
         if name in ("rename", "unlink"):
             self.on_new_name()
         return result

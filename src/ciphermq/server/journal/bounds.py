@@ -10,7 +10,8 @@ format is big-endian::
 
 The file never claims more than the log would contain if the broker crashed at that moment:
 
-- `last` and `sequence` rise after a group of records is synced, and before it is confirmed.
+- `last` rises after a segment's first group of records is synced, and before it is confirmed.
+- `sequence` names only a synced group. It follows the log's end within `RECORD_EVERY` seconds.
 - `first` rises before the former first segment is deleted.
 - A change overwrites the older slot in place. So a torn write leaves the newer slot intact, and a
   change needs no free space on a full disk.
@@ -39,6 +40,8 @@ _MAGIC: Final = b"CMQBNDS1"
 _SLOT: Final = struct.Struct(">8sQ16sQQ8sQ?")
 _SLOT_SIZE: Final = 512
 FILE_SIZE: Final = 2 * _SLOT_SIZE
+RECORD_EVERY: Final = 1.0
+"""Seconds between two calls of `Journal.probe`, which records the end of a growing log."""
 
 
 class Bounds(NamedTuple):
@@ -128,9 +131,7 @@ class BoundsFile:
         generation = self._generation + 1
         slot = _SLOT.pack(_MAGIC, generation, *bounds)
         slot = (slot + crc32(slot).to_bytes(4, "big")).ljust(_SLOT_SIZE, b"\0")
-        if self.bounds is not None and NAME in self._files.names(self._directory):
-            self._put(self.path, slot, generation % 2 * _SLOT_SIZE, create=False)
-        else:
+        if self.bounds is None or not self._overwrite(slot, generation % 2 * _SLOT_SIZE):
             new = self._directory / _NEW
             if _NEW in self._files.names(self._directory):
                 self._files.unlink(new)
@@ -138,6 +139,14 @@ class BoundsFile:
             self._files.rename(new, self.path)
             self._files.sync_directory(self._directory)
         self._generation, self.bounds, self.damaged = generation, bounds, False
+
+    def _overwrite(self, slot: bytes, offset: int) -> bool:
+        """Write one slot in place; return False if the file was deleted."""
+        try:
+            self._put(self.path, slot, offset, create=False)
+        except FileNotFoundError:
+            return False
+        return True
 
     def _put(self, path: Path, data: bytes, offset: int, *, create: bool) -> None:
         fd = self._files.open(path, create=create)
