@@ -18,14 +18,14 @@ import pytest
 
 from ciphermq import deployment
 from ciphermq._common.clock import now_ms
-from ciphermq.cli.dev import local_deployment
+from ciphermq.cli.dev import local_deployment, ports
 from ciphermq.cli.dev.changes import watched_directories
 from ciphermq.cli.dev.local_deployment import LocalDeployment
 from ciphermq.cli.dev.log import MergedLog, lines_of
 from ciphermq.cli.main import run
 from ciphermq.client.identity.files import IdentitySettings
 from ciphermq.errors import AuthorityError, UsageError
-from ciphermq.server.settings import load_server_settings
+from ciphermq.server.settings import Address, load_server_settings
 from ciphermq.server.storage.presence import is_server_absent, server_present
 from ciphermq.testing.processes import free_port
 from support.user.pages import ROOT
@@ -203,6 +203,18 @@ def test_ports_that_are_in_use_are_replaced(tmp_path: Path, monkeypatch) -> None
         assert not made.broker_environment()["CIPHERMQ_HTTP__ADDRESS"].endswith(f":{port}")
     with pytest.raises(UsageError, match=made.url):
         LocalDeployment(tmp_path / "home", port, MergedLog([]))
+
+
+def test_a_page_whose_port_is_taken_moves_once(tmp_path: Path, monkeypatch) -> None:
+    made = deployment.make(tmp_path / "home", now_ms=now_ms(), passphrase=None, port=free_port())
+    monkeypatch.delenv(variable := "CIPHERMQ_HTTP__ADDRESS", raising=False)
+    ports.move_page(made, taken := Address("127.0.0.1", free_port()))
+    with socket.create_server(taken):
+        pages = {
+            LocalDeployment(made.home, None, MergedLog([])).broker_environment()[variable]
+            for _ in range(3)
+        }
+    assert pages == {str(load_server_settings(made.config).http.address)} != {str(taken)}
 
 
 def test_two_projects_that_start_together_get_different_ports(tmp_path, monkeypatch) -> None:
