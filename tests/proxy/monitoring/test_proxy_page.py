@@ -38,6 +38,8 @@ async def test_the_page_shows_the_proxys_vhosts_backends_and_moves() -> None:
             assert {(row[1], row[5]) for row in await rows("sessions")} == {("/", name)}
             assert len(await rows("sessions?filter=/")) == len(clients)
             assert await rows("sessions?filter=nobody") == []
+            assert len(await rows("sessions?filter=%20BROKER-%20")) == len(clients)
+            assert len(await rows("backends?filter=%20Farm")) == 1
             overview = (await browser.get("/view/overview")).json()["view"]
             assert "warnings" not in overview
             figures = {figure["label"]: figure["value"] for figure in overview["figures"]}

@@ -3,13 +3,19 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterator
+import json
+import re
+from collections.abc import Coroutine, Iterator
+from pathlib import Path
+from typing import Any
 
 import pytest
 
 import ciphermq
 from ciphermq.cli.main import run
+from ciphermq.errors import NotFound
 from ciphermq.protocol import envelope
+from ciphermq.protocol.cmq2.frames import Pause
 from ciphermq.protocol.topology import QueueSpec
 from ciphermq.server.engine.interface import PublishRequest
 from ciphermq.server.settings.values import Address
@@ -135,7 +141,10 @@ def test_an_administrator_purges_a_queue_whatever_its_name(window: Browser, brok
     window.click("#tables td a[href*=pay]")
     window.until("document.querySelector('#actions button')")
     window.click("#actions button.destructive")
-    assert f" in {name}? " in window.answer_question()
+    question = window.answer_question()
+    assert f" in {name}? " in question
+    assert "resends" in question
+    assert "ciphermq outbox cancel" in question
     window.until("!document.querySelector('#said').hidden")
     assert window.run("document.querySelector('#said').textContent") == (
         f"3 messages of {name} deleted."
@@ -144,7 +153,7 @@ def test_an_administrator_purges_a_queue_whatever_its_name(window: Browser, brok
     window.click("#leave")
     window.until("document.querySelector('#actions button').disabled")
     window.open(f"{address(broker)}#queue?name=none")
-    window.until("!document.querySelector('#trouble').hidden")
+    window.until("document.querySelector('h1').textContent == 'Not found'")
     assert name not in window.text, "another queue's figures stand below the error"
 
 
@@ -192,6 +201,7 @@ def test_a_long_name_breaks_no_other_word(window: Browser, broker: Broker) -> No
             return range.getClientRects().length > 1;
         }).map(word => word[0].length))"""
     assert window.run(broken) == [250]
+    assert not window.run("document.querySelector('.cards')")
     assert (
         window.run("(wide => wide.scrollWidth - wide.clientWidth)(document.querySelector('.wide'))")
         == 0
@@ -248,6 +258,195 @@ def test_the_page_fits_a_phone_has_two_themes_and_needs_no_mouse(
     window.press(ENTER)
     window.until("document.querySelector('#views a[aria-current]').textContent == 'Queues'")
     assert window.run("document.activeElement.textContent") == "Queues", "the focus was lost"
+
+
+def in_broker(broker: Broker, work: Coroutine[Any, Any, Any]) -> Any:
+    return asyncio.run_coroutine_threadsafe(work, broker.engine._loop).result(30)
+
+
+def shows(window: Browser, text: str) -> None:
+    window.until(f"document.body.innerText.includes({json.dumps(text)})")
+
+
+def show_queue(window: Browser, broker: Broker, name: str) -> None:
+    window.open(f"{address(broker)}#queue?name={name}")
+    window.until(f"document.querySelector('h1').textContent == '{name}'")
+
+
+def reject_orders(client: ciphermq.sync.Client, queue: str, reasons: list[str | None]) -> None:
+    """Send one batch, and reject each message with its reason, or ack it."""
+    client.declare_queue(queue)
+    client.sender("alice", queue=queue).send_many([f"order {each}" for each in reasons])
+    with client.receiver(queue, limit=len(reasons)) as messages:
+        for message, reason in zip(messages, reasons, strict=True):
+            message.reject(reason) if reason else message.ack()
+
+
+def test_dead_letters_have_the_ids_and_reasons_of_the_command(
+    window: Browser,
+    deployment: Deployment,
+    broker: Broker,
+    capsys: pytest.CaptureFixture[str],
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setenv("CIPHERMQ_HOME", str(deployment.home))
+    reasons = ["no-stock", "no-address", "no-money"]
+    as_admin = ["--url", broker.url, "--identity", "admin"]
+    listed = """[...document.querySelectorAll('table[aria-label="The oldest batches"] tbody tr')]
+        .map(row => [row.cells[0], row.querySelector('[data-title=reason]')])
+        .map(cells => cells.map(cell => cell.textContent))"""
+    window.look_like(1280, 800)
+    with ciphermq.sync.connect(broker.url, identity=deployment.load("alice")) as alice:
+        alice.register_key()
+        reject_orders(alice, "alice/orders", [None, *reasons])
+        for is_merged in (False, True):
+            if is_merged:  # a delivery merges the batch's dead letters into one entry
+                with alice.receiver("dead.alice/orders", limit=1) as messages:
+                    next(iter(messages))  # the receiver releases it at its end
+                assert not broker.engine.queue_state("dead.alice/orders").siblings
+            window.open("about:blank")
+            show_queue(window, broker, "alice/orders")
+            window.click("#figures a")
+            window.until("document.querySelector('h1').textContent == 'dead.alice/orders'")
+            capsys.readouterr()
+            assert run(["dead", "list", "alice/orders", "--json", *as_admin]) == 0
+            rows = json.loads(capsys.readouterr().out)
+            wanted = [[*row["broker_ids"], row["dead"]["reason"]] for row in rows]
+            assert [reason for _, reason in wanted] == reasons
+            window.until(f"{listed}.join() == '{','.join(map(','.join, wanted))}'")
+            # Another query, because the broker caches each view for a second.
+            window.open(f"{address(broker)}#dead?filter={'alice/orders'[is_merged:]}")
+            shows(window, ", ".join(reasons))
+            window.open(f"{address(broker)}#queue?name=dead.alice/orders&merged={is_merged}")
+            window.until("document.querySelector('h1').textContent == 'dead.alice/orders'")
+            assert window.run(listed) == wanted
+        for broker_id, _ in window.run(listed):
+            assert alice.open_dead_letters("dead.alice/orders", broker_id)
+    in_broker(broker, broker.engine.purge("dead.alice/orders"))
+
+
+def test_a_partial_redrive_gives_its_reason(
+    window: Browser, deployment: Deployment, broker: Broker
+) -> None:
+    with ciphermq.sync.connect(broker.url, identity=deployment.load("alice")) as alice:
+        alice.register_key()
+        for _ in range(3):
+            reject_orders(alice, "alice/small", ["no-stock"])
+        alice.update_queue("alice/small", max_messages=1)
+    log_in(window, broker)
+    show_queue(window, broker, "dead.alice/small")
+    window.click("#actions button")
+    window.answer_question()
+    shows(window, "1 message of dead.alice/small put back. 2 still there: alice/small is full.")
+    in_broker(broker, broker.engine.purge("dead.alice/small"))
+
+
+def test_pause_keeps_the_focus_and_its_banner_ends_with_its_truth(
+    window: Browser, deployment: Deployment, broker: Broker
+) -> None:
+    declare(broker, "switched")
+    log_in(window, broker)
+    show_queue(window, broker, "switched")
+    window.run("document.querySelector('#actions button').focus()")
+    for label in ("Resume", "Pause"):
+        window.press(ENTER)
+        window.answer_question()
+        window.until(f"document.activeElement.textContent == '{label}'")
+    assert "You have resumed switched." in window.text
+
+    async def pause() -> None:
+        async with ciphermq.connect(broker.url, identity=deployment.load("admin")) as admin:
+            await admin.ask(Pause, queue="switched", paused=True)
+
+    in_broker(broker, pause())
+    shows(window, "paused by an operator")
+    assert window.run("document.querySelector('#said').hidden")
+
+
+def test_banners_follow_refusals_an_outage_and_a_restart(window: Browser, tmp_path: Path) -> None:
+    deployment = make_deployment(tmp_path, ["alice"])
+    http = {"address": Address("127.0.0.1", free_port())}
+    with background_broker(deployment, http=http) as broker:
+        window.open(f"{address(broker)}#refusals")
+        shows(window, "Nobody was refused")
+        identity = deployment.load("admin")
+        with ciphermq.sync.connect(broker.url, identity=identity) as admin, pytest.raises(NotFound):
+            admin.update_queue("missing", max_messages=1)
+        shows(window, NotFound.code)
+        assert "Nobody was refused" not in window.text
+        log_in(window, broker)
+        assert "You are logged in" in window.text
+    shows(window, "No answer")
+    assert re.search(r"The numbers below are from \d+:\d\d.*, \d+ s ago\.", window.text)
+    with background_broker(deployment, http=http):
+        shows(window, "Your login has ended")
+        assert not re.search("You are logged in|No answer|Log out", window.text)
+        window.open("about:blank")
+
+
+@pytest.mark.parametrize("typed", ["INVOICES-eu", "  Invoices-EU "])
+def test_the_search_ignores_case_and_outer_spaces(
+    window: Browser, broker: Broker, typed: str
+) -> None:
+    for name in ("Invoices-EU", "Invoices-US"):
+        declare(broker, name)
+    window.open(f"{address(broker)}#queues")
+    window.until("document.querySelector('h1').textContent == 'Queues'")
+    window.click("#filter")
+    window.press(*typed)
+    window.until(f"{FIRST_CELLS}.join() == 'Invoices-EU'")
+    query = f"'view/queues?' + new URLSearchParams({{filter: '{typed}'}})"
+    found = window.run(f"fetch({query}).then(answer => answer.json())")
+    assert [row[0] for row in found["view"]["tables"][0]["rows"]] == ["Invoices-EU"]
+
+
+def test_back_and_forward_restore_the_scroll_position(window: Browser, broker: Broker) -> None:
+    for number in range(45):
+        declare(broker, f"scrolled-{number:02}")
+    window.look_like(1280, 500)
+    window.open(f"{address(broker)}#queues?filter=scrolled")
+    shows(window, "scrolled-44")
+    positions = {}
+    window.run("document.querySelector('a[href$=scrolled-40]').scrollIntoView({block: 'center'})")
+    positions["Queues"] = window.run("scrollY")
+    window.click("a[href$=scrolled-40]")
+    window.until("document.querySelector('h1').textContent == 'scrolled-40'")
+    assert window.run("scrollY") == 0 < positions["Queues"]
+    window.run("scrollTo(0, 300)")
+    positions["scrolled-40"] = 300
+    for step, title in (("back", "Queues"), ("forward", "scrolled-40"), ("back", "Queues")):
+        window.run(f"history.{step}()")
+        window.until(f"document.querySelector('h1').textContent == '{title}'")
+        assert window.run("scrollY") == positions[title]
+
+
+@pytest.mark.parametrize("place", ["queue?name=deleted", "exchange?name=deleted", "no-such-view"])
+def test_the_address_of_a_missing_object_has_the_navigation(
+    window: Browser, broker: Broker, place: str
+) -> None:
+    window.open("about:blank")
+    window.open(f"{address(broker)}#{place}")
+    shows(window, "There is no ")
+    window.click("a[href='#queues']")
+    window.until("document.querySelector('h1').textContent == 'Queues'")
+
+
+def test_no_column_is_cut_off_at_any_width(window: Browser, broker: Broker) -> None:
+    declare(broker, "widths")
+    in_broker(broker, publish(broker, "widths", 3))
+    fits = """[...document.querySelectorAll('.wide'), document.documentElement]
+        .every(each => each.scrollWidth <= each.clientWidth)"""
+    for place, title in (
+        ("queue?name=widths", "widths"),
+        ("identities", "Identities"),
+        ("queues?filter=widths", "Queues"),
+    ):
+        window.open(f"{address(broker)}#{place}")
+        window.until(f"document.querySelector('h1').textContent == '{title}'")
+        for width in (800, 360, 1000, 730, 1400):
+            window.look_like(width, 800)
+            window.until(fits)
+        window.until("!document.querySelector('.cards')")
 
 
 def test_another_sites_page_gets_nothing(window: Browser, broker: Broker) -> None:

@@ -42,7 +42,7 @@ from ciphermq._common.http.views import (
 from ciphermq._common.shielding import shield
 from ciphermq._common.task_set import TaskSet
 from ciphermq._common.telemetry import get_logger
-from ciphermq.errors import Refused
+from ciphermq.errors import NotFound, Refused
 
 HTTP_HISTORY_STEP: Final = 10.0  # limit
 """Interval between two samples for the charts on the operators' page, which cover an hour."""
@@ -211,13 +211,19 @@ class Site:
     # --- reading ------------------------------------------------------------------------------
 
     async def _view(self, request: Request) -> Response:
-        name = request.path.removeprefix("/view/")
-        if name not in self._views:
+        if not request.path.startswith("/view/"):
             raise Refusal(HTTPStatus.NOT_FOUND, "There is no such page")
         client = self._client(request)
         if client is None and not (self._allow_local_readers and origin.is_near(request)):
             raise Refusal(HTTPStatus.UNAUTHORIZED, self._how_to_log_in)
-        view, now_ms = await self._make(name, request.query)
+        status = HTTPStatus.OK
+        try:
+            view, now_ms = await self._make(request.path.removeprefix("/view/"), request.query)
+        except NotFound as error:
+            # A bookmark can outlive its queue. The page still needs its navigation and its login.
+            status, now_ms = HTTPStatus.NOT_FOUND, clock.now_ms()
+            reason = str(error)
+            view = PageView("Not found", [f"{reason[:1].upper()}{reason[1:]}."])
         return as_json(
             {
                 "name": self._name,
@@ -227,7 +233,8 @@ class Site:
                 "content": self._content,
                 "now_ms": now_ms,
                 "view": view,
-            }
+            },
+            status,
         )
 
     async def _make(self, name: str, query: Mapping[str, str]) -> tuple[PageView, int]:
@@ -236,6 +243,9 @@ class Site:
         The data is cached. So it is computed at most once a second, however many people look at it,
         and less often if computing it is slow.
         """
+        if name not in self._views:
+            raise NotFound("there is no such page")
+        query = {**query, "filter": query.get("filter", "").strip().casefold()}
         asked = name, repr(sorted(query.items()))
         made = self._cached.get(asked)
         if made is None or not made.current:

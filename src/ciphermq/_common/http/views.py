@@ -37,6 +37,8 @@ class Figure(msgspec.Struct, frozen=True, omit_defaults=True):
     kind: Kind = "count"
     warn: bool = False
     """Whether the value needs attention."""
+    link: tuple[str, str] | None = None
+    """The view to which the value links, and the name of that view's object."""
 
 
 class Chart(msgspec.Struct, frozen=True):
@@ -115,8 +117,8 @@ class PageView(msgspec.Struct, frozen=True, omit_defaults=True):
     charts: list[Chart] = []
     tables: list[Table] = []
     filter: bool = False
-    """Whether the page shows a box to search for names. The browser sends the search text as the
-    query parameter ``filter``.
+    """Whether the page shows a box to search for names. The view gets the search text as the
+    query parameter ``filter``, case-folded and without outer spaces.
     """
     actions: list[PageAction] = []
     parent: str = ""

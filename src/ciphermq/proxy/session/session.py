@@ -235,10 +235,10 @@ class ProxySession:
 
     def is_named(self, part: str) -> bool:
         """Whether `part` occurs in the session's virtual host, connection name, backend or client
-        address."""
+        address. `part` must be case-folded."""
         backend = self.backend.name if self.backend is not None else ""
         names = (self.vhost, self.connection_name, backend, format_address(self.address))
-        return not part or any(part in name for name in names)
+        return not part or any(part in name.casefold() for name in names)
 
     # --- commands -----------------------------------------------------------------------------
 

@@ -127,7 +127,7 @@ class ProxyPage:
         """Show the virtual hosts with the most sessions."""
         part, now = query.get("filter", ""), self._proxy.configuration
         counts = (await self._status()).sample.tally.vhosts
-        names = [name for name in {*counts, *now.maps, *now.vhosts} if part in name]
+        names = [name for name in {*counts, *now.maps, *now.vhosts} if part in name.casefold()]
         shown = heapq.nsmallest(
             limits.HTTP_ROWS, names, key=lambda name: (-counts.get(name, _NO_COUNTS).active, name)
         )
@@ -155,8 +155,8 @@ class ProxyPage:
         status, health = await self._status(), await self._proxy.health()
         counts = status.sample.tally.named
         down = {name for name, one in health.items() if one["state"] != "healthy"}
-        farms = [farm for farm in now.farms.values() if part in farm.name]
-        backends = [backend for backend in now.backends.values() if part in backend.name]
+        farms = [farm for farm in now.farms.values() if part in farm.name.casefold()]
+        backends = [each for each in now.backends.values() if part in each.name.casefold()]
         return PageView(
             "Farms and backends",
             tables=[

@@ -43,7 +43,7 @@ async def connections(context: ServerContext, query: Mapping[str, str]) -> PageV
         session.describe()
         async for some in slices(list(context.sessions))
         for session in some
-        if part in session.client
+        if part in session.client.casefold()
     ]
     empty = "No such client is connected." if part else "Nobody is connected."
     table = await paged_table(
@@ -67,8 +67,10 @@ async def refusals(context: ServerContext, _: Mapping[str, str]) -> PageView:
             [each.who, each.code, each.times, each.last_ms, each.reason]
             for each in context.refusals.recent()
         ],
-        "Nobody was refused since the broker's start.",
-        note="These are the latest refusals. The audit trail has earlier ones.",
+        "None. The refusals below had other causes, and are only counted."
+        if context.refusals.by_code
+        else "Nobody was refused since the broker's start.",
+        note="The audit trail has earlier refusals of access.",
     )
     counts = sorted(context.refusals.by_code.items(), key=lambda each: -each[1])
     codes = Table(
@@ -95,7 +97,7 @@ async def identities(
     clients = await paged_table(
         "Clients and groups",
         fields,
-        await matching(await certificates.clients(), lambda each: part in each.name),
+        await matching(await certificates.clients(), lambda each: part in each.name.casefold()),
         query,
         name="clients",
         sort="certificate expires",

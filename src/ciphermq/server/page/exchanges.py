@@ -39,7 +39,7 @@ async def exchanges(engine: Engine, query: Mapping[str, str]) -> PageView:
     declared = await paged_table(
         "Exchanges",
         fields,
-        await matching(engine.exchanges(), lambda spec: part in spec.name),
+        await matching(engine.exchanges(), lambda spec: part in spec.name.casefold()),
         query,
         name="exchanges",
         sort="exchange",
@@ -47,7 +47,9 @@ async def exchanges(engine: Engine, query: Mapping[str, str]) -> PageView:
     )
     found = await matching(
         bindings,
-        lambda each: part in each.exchange or part in each.queue or part in each.routing_key,
+        lambda each: any(
+            part in name.casefold() for name in (each.exchange, each.queue, each.routing_key)
+        ),
     )
     bound = await _bindings([_EXCHANGE, _KEY, _QUEUE], found, query, "There are none.")
     return PageView("Exchanges", tables=[replace(declared, note=_DEFAULT), bound], filter=True)

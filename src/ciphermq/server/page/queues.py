@@ -22,11 +22,12 @@ from ciphermq._common.http.views import (
     Table,
 )
 from ciphermq.errors import CipherMQError, NotFound
+from ciphermq.protocol import bitmap
 from ciphermq.protocol.cmq2.frames import Pause, Purge, Redrive, Request
 from ciphermq.protocol.ids import DEAD_PREFIX, message_id, receipt_queue_owner
 from ciphermq.protocol.topology import QueueInfo, QueueSpec
 from ciphermq.server.context import ServerContext
-from ciphermq.server.engine.interface import QueueState
+from ciphermq.server.engine.interface import Peeked, QueueState
 from ciphermq.server.engine.queue_state import DELAYED
 from ciphermq.server.page.exchanges import bindings_of
 from ciphermq.server.page.queue_history import QueueHistory
@@ -60,6 +61,10 @@ _PAUSE: Final = PageAction(
     "pause", "Pause", "Stop the deliveries of {}? Senders go on, and messages still expire."
 )
 _RESUME: Final = PageAction("resume", "Resume", "Let {} deliver again?")
+_ANY_CAUSE: Final = (
+    "they have just failed again, or their queue is full, was deleted or belongs to another client"
+)
+"""Why a redrive may leave dead letters in a cluster, where the page can't look at them."""
 _SLOW_AFTER_MS: Final = 60_000
 """When a queue's oldest message is older than this, the page reports that the consumers have not
 acked it.
@@ -163,6 +168,10 @@ class QueueViews:
             Figure("consumers", info.consumers),
             Figure("owner", info.spec.owner or "administrators", "text"),
         ]
+        if (letters := self._engine.queue(DEAD_PREFIX + name)) is not None:
+            count = dead_letters_in(letters)
+            link = "queue", letters.spec.name
+            figures.append(Figure("dead letters", count, warn=count > 0, link=link))
         first = self._batches(name, info.batches + state.siblings, query)
         tables = [
             _consumers(info, state),
@@ -193,24 +202,22 @@ class QueueViews:
     def _batches(self, name: str, total: int, query: Mapping[str, str]) -> Table:
         """Return one page of the table of a queue's batches, the oldest first."""
         page = page_number(query, "batches", total, HTTP_FIRST)
+        dead = name.startswith(DEAD_PREFIX)
         columns = [
-            Column("batch"),
+            Column("first broker id" if dead else "batch"),
             Column("from"),
             Column("messages", "count"),
             Column("size", "bytes"),
             Column("published", "since"),
             Column("redeliveries", "count"),
         ]
-        dead = name.startswith(DEAD_PREFIX)
         if dead:
             columns += [Column("was in"), Column("reason"), Column("detail")]
             columns.append(Column("dead", "since"))
         rows: list[list[Any]] = []
-        for each in self._engine.peek_in_memory(
-            name, batches=HTTP_FIRST, offset=(page - 1) * HTTP_FIRST
-        ):
+        for each in self._peek(name, offset=(page - 1) * HTTP_FIRST):
             row = [
-                message_id(each.batch_id, 0),
+                message_id(each.batch_id, next(bitmap.indices(each.live)) if dead else 0),
                 each.header.sender,
                 each.live.bit_count(),
                 each.size,
@@ -232,6 +239,11 @@ class QueueViews:
             total=total if rows else 0,
             paging=Paging("batches", "", page, HTTP_FIRST),
         )
+
+    def _peek(self, name: str, offset: int = 0) -> list[Peeked]:
+        """Return a page of batches, split by dead-letter reason as for `ciphermq dead list`."""
+        found = self._engine.peek_in_memory(name, batches=HTTP_FIRST, offset=offset)
+        return [part for batch in found for part in messages.by_reason(batch)]
 
     # --- dead letters -------------------------------------------------------------------------
 
@@ -260,7 +272,7 @@ class QueueViews:
         return PageView("Dead letters", tables=tables, filter=True)
 
     def _reasons(self, info: QueueInfo) -> str:
-        first = self._engine.peek_in_memory(info.spec.name, batches=HTTP_FIRST)
+        first = self._peek(info.spec.name)
         return ", ".join(dict.fromkeys(each.dead.reason for each in first if each.dead))
 
     # --- actions ------------------------------------------------------------------------------
@@ -268,8 +280,29 @@ class QueueViews:
     async def redrive(self, client: str, name: str) -> str:
         """Put a queue's dead letters back, on behalf of the administrator `client`."""
         command = Redrive(request=0, queue=name)
+        began_ms = self._context.now_ms()
         work = messages.redrive(self._context, client, command)
-        return f"{_in_words(await self._recorded(client, command, work))} of {name} put back."
+        said = f"{_in_words(await self._recorded(client, command, work))} of {name} put back."
+        info = self._engine.queue(name)
+        if info is None or not (left := dead_letters_in(info)):
+            return said
+        causes = dict.fromkeys(self._why_left(each, info, began_ms) for each in self._peek(name))
+        return f"{said} {left:,} still there: {'; '.join(causes) or _ANY_CAUSE}."
+
+    def _why_left(self, letter: Peeked, dead: QueueInfo, began_ms: int) -> str:
+        """Return why a dead letter is in `dead` after a redrive that began at `began_ms`."""
+        if letter.unacked:
+            return "a client is reading them"
+        if letter.dead is None:
+            return "they came from no queue"
+        if letter.dead.at_ms >= began_ms:
+            return "they have just failed"
+        source = self._engine.queue(letter.dead.queue)
+        if source is None:
+            return f"{letter.dead.queue} was deleted"
+        if source.spec.owner != dead.spec.owner:
+            return f"{letter.dead.queue} is full, or now belongs to another client"
+        return f"{letter.dead.queue} is full"
 
     async def purge(self, client: str, name: str) -> str:
         """Delete a queue's waiting messages, on behalf of the administrator `client`."""
@@ -281,7 +314,7 @@ class QueueViews:
         """Pause or resume a queue, on behalf of the administrator `client`."""
         command = Pause(request=0, queue=name, paused=paused)
         await self._recorded(client, command, topology.pause(self._context, client, command))
-        return f"{name} is paused." if paused else f"{name} delivers again."
+        return f"You have {'paused' if paused else 'resumed'} {name}."
 
     async def _recorded(self, client: str, command: Request, work: Awaitable[T]) -> T:
         """Await `work`, and record it in the audit trail as if `client` had sent `command`."""

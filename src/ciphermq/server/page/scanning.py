@@ -30,7 +30,7 @@ async def matching(items: Iterable[_T], wanted: Callable[[_T], object]) -> list[
 
 
 async def find_queues(engine: Engine, part: str = "", *, dead: bool) -> list[QueueInfo]:
-    """Return the dead-letter queues, or all others, whose names contain `part`.
+    """Return the dead-letter queues, or all others, whose case-folded names contain `part`.
 
     The queues of large payloads are left out, because no consumer waits for their chunks.
     """
@@ -38,6 +38,7 @@ async def find_queues(engine: Engine, part: str = "", *, dead: bool) -> list[Que
         info
         async for names in slices(engine.queue_names())
         for name in names
-        if name.startswith(DEAD_PREFIX) is dead and part in name and parse_queue(name) is None
+        if name.startswith(DEAD_PREFIX) is dead and part in name.casefold()
+        if parse_queue(name) is None
         if (info := engine.queue(name)) is not None
     ]

@@ -61,14 +61,14 @@ def _parts(found: list[Peeked], offset: int, skipped: int) -> Iterator[tuple[Pee
     The cursor is the value of `Peek.start` with which a client continues the listing.
     """
     for at, batch in enumerate(found, offset):
-        parts = _by_reason(batch)
+        parts = by_reason(batch)
         next_batch = [at + 1, 0, batch.pos + 1 if batch.pos else 0]
         for number, part in enumerate(parts, 1):
             if at > offset or number > skipped:
                 yield part, [at, number, batch.pos] if number < len(parts) else next_batch
 
 
-def _by_reason(found: Peeked) -> list[Peeked]:
+def by_reason(found: Peeked) -> list[Peeked]:
     """Split a batch into one part for each reason why its messages are dead letters."""
     if found.dead is None:
         return [found]
@@ -128,7 +128,7 @@ async def read_dead(context: ServerContext, client: str, frame: DeadRead) -> Row
     broker_id = _broker_id(frame)
     found, sealed = await context.engine.read_dead(frame.queue, broker_id)
     index = broker_id - int.from_bytes(found.batch_id, "big")
-    part = next(each for each in _by_reason(found) if each.live >> index & 1)
+    part = next(each for each in by_reason(found) if each.live >> index & 1)
     return {**_peeked(part), "sealed": sealed}
 
 

@@ -48,9 +48,11 @@ export function fill(parent, values, keyOf, create, update) {
 
 // Gives `parent` a button for each action on the object `name`; a click calls `act`.
 export function fillActions(parent, actions, name, act, enabled = true) {
-  fill(parent, actions, (action) => action.name,
-    (action) => make("button", action.destructive ? "destructive" : "", action.label),
+  // Buttons are reused by position, so that the focus stays when "Pause" becomes "Resume".
+  fill(parent, actions, (_, index) => index, () => make("button"),
     (button, action) => {
+      write(button, action.label);
+      button.classList.toggle("destructive", Boolean(action.destructive));
       button.type = "button";
       button.disabled = !enabled;
       button.setAttribute("aria-label", `${action.label}: ${name}`);

@@ -2,8 +2,8 @@
 
 import { fillChart, makeChart } from "./chart.js";
 import { byId, fill, fillActions, make, write, writeSentence } from "./dom.js";
-import { linkWith, place } from "./place.js";
-import { PAGE_ROWS, fillTable, makeTable } from "./table.js";
+import { linkTo, linkWith, place } from "./place.js";
+import { PAGE_ROWS, fillTable, fitTable, makeTable } from "./table.js";
 import { formatValue } from "./values.js";
 
 const REFRESH_MS = 2000;
@@ -16,7 +16,12 @@ let key = sessionStorage.getItem(STORAGE_KEY);
 let latestRequest = 0;
 let timer = 0;
 let shown = null; // the subject of the view that is in the document
+let shownMs = 0; // when that view arrived
 let visited = null; // the subject that the address named last
+let actionsWhenSaid = null; // the actions that the view first offered below the present banner
+let entry = null; // the id of the current entry in the browser's history
+let scrollWanted = null; // where to scroll once that entry's view has arrived
+const scrolls = new Map(); // by entry: the scroll position at which the user left it
 
 // Returns the view's subject: its name and its object. Searching, sorting and paging keep it.
 function subject() {
@@ -34,8 +39,9 @@ async function request(path, body) {
     Object.assign(options, { method: "POST", body: JSON.stringify(body) });
   }
   const answer = await fetch(path, { ...options, signal: AbortSignal.timeout(TIMEOUT_MS) });
-  if (!answer.ok) throw new Error((await answer.text()).trim(), { cause: answer.status });
-  return answer.json();
+  // The view of a missing object has the status 404, but is a view like any other.
+  if (answer.ok || answer.headers.get("Content-Type") === "application/json") return answer.json();
+  throw new Error((await answer.text()).trim(), { cause: answer.status });
 }
 
 async function refresh() {
@@ -47,45 +53,59 @@ async function refresh() {
   try {
     const answer = await request(`view/${encodeURIComponent(name)}?${query}`);
     if (thisRequest !== latestRequest) return; // another view was requested meanwhile
-    show(name, answer);
+    if (key && !answer.client) endLogin(`Your login has ended. ${answer.how_to_log_in}`, true);
     notify("trouble", "");
+    show(name, answer);
   } catch (error) {
     if (thisRequest !== latestRequest) return;
-    notify("trouble", error.cause ? error.message : "No answer. Trying again…");
+    if (key && error.cause === 401) endLogin("Your login has ended.", true);
     // Old metrics of the same view help during an outage; those of another view would mislead.
     byId("main").hidden = shown !== subject() || error.cause === 401 || error.cause === 404;
     byId("main").classList.add("stale");
+    const trouble = error.cause ? error.message : "No answer. Trying again…";
+    notify("trouble", byId("main").hidden ? trouble : `${trouble} ${describeAge()}`);
   }
   if (!document.hidden) timer = setTimeout(refresh, REFRESH_MS);
 }
 
+function describeAge() {
+  const time = new Date(shownMs).toLocaleTimeString();
+  return `The numbers below are from ${time}, ${formatValue(shownMs, "since", Date.now())}.`;
+}
+
 async function logIn(token) {
-  history.replaceState(null, "", "#overview"); // keep the link out of the browser's history
+  history.replaceState(entry, "", "#overview"); // keep the link out of the browser's history
   visited = subject();
   try {
     key = (await request("login", { token })).key;
     sessionStorage.setItem(STORAGE_KEY, key);
-    notify("said", "You are logged in, in this tab.");
+    say("You are logged in, in this tab.");
   } catch (error) {
-    notify("said", error.message, true);
+    say(error.message, true);
   }
 }
 
 async function logOut() {
   await request("logout", {}).catch(() => null);
+  endLogin("You are logged out.");
+  refresh();
+}
+
+function endLogin(text, failed = false) {
   key = null;
   sessionStorage.removeItem(STORAGE_KEY);
-  notify("said", "You are logged out.");
-  refresh();
+  write(byId("client"), "");
+  byId("leave").hidden = true;
+  say(text, failed);
 }
 
 async function act(action, name) {
   // With a function, "$&" and the like in the name are not taken for replacement patterns.
   if (!confirm(action.question.replace("{}", () => name))) return;
   try {
-    notify("said", (await request(`do/${action.name}`, { name })).said);
+    say((await request(`do/${action.name}`, { name })).said);
   } catch (error) {
-    notify("said", error.cause ? error.message : "No answer: it may have been done or not.", true);
+    say(error.cause ? error.message : "No answer: it may have been done or not.", true);
   }
   refresh();
 }
@@ -96,6 +116,26 @@ function notify(id, text, failed = false) {
   byId(id).hidden = !text;
   byId(id).classList.toggle("failed", failed);
   writeSentence(byId(id), text);
+}
+
+// Reports what has come of the user's last action.
+function say(text, failed = false) {
+  actionsWhenSaid = null;
+  notify("said", text, failed);
+}
+
+// Removes that report once somebody else has changed the object, for example by pausing it again.
+function dropOutdatedReport(view) {
+  const actions = (view.actions || []).map((action) => action.name).join();
+  if (actionsWhenSaid !== null && actionsWhenSaid !== actions) say("");
+  actionsWhenSaid = actions;
+}
+
+function fillFigure(card, figure, nowMs) {
+  const value = card.lastChild;
+  card.classList.toggle("warn", Boolean(figure.warn));
+  write(value.firstChild, formatValue(figure.value, figure.kind || "count", nowMs));
+  if (figure.link) value.firstChild.href = linkTo(figure.link[0], { name: figure.link[1] });
 }
 
 function fillLinks(list, links, current) {
@@ -110,8 +150,10 @@ function fillLinks(list, links, current) {
 function show(name, answer) {
   const { view } = answer;
   const focused = document.activeElement;
-  if (shown !== subject()) scrollTo(0, 0);
+  if (shown !== subject()) scrollWanted ??= 0;
   shown = subject();
+  shownMs = Date.now();
+  dropOutdatedReport(view);
   byId("main").hidden = false;
   byId("main").classList.remove("stale");
   document.title = `${view.title} – ${answer.name}`;
@@ -129,18 +171,23 @@ function show(name, answer) {
   const figures = view.figures || [];
   const figureRows = Math.ceil(figures.length / MAX_FIGURES_PER_ROW) || 1;
   byId("figures").style.setProperty("--columns", Math.ceil(figures.length / figureRows));
-  fill(byId("figures"), figures, (figure) => figure.label,
-    (figure) => make("div", "", make("dt", "", figure.label), make("dd")),
-    (card, figure) => {
-      card.classList.toggle("warn", Boolean(figure.warn));
-      write(card.lastChild, formatValue(figure.value, figure.kind || "count", answer.now_ms));
-    });
+  fill(byId("figures"), figures, (figure) => `${figure.label} ${Boolean(figure.link)}`,
+    (figure) => make("div", "", make("dt", "", figure.label),
+      make("dd", "", make(figure.link ? "a" : "span"))),
+    (card, figure) => fillFigure(card, figure, answer.now_ms));
   showCharts(view.charts || [], answer.now_ms);
   fill(byId("tables"), view.tables || [], (table) => `${shown} ${table.title}`, makeTable,
     (section, table) => fillTable(section, table, answer, act));
-  if (focused !== document.activeElement && focused.isConnected) {
-    focused.focus({ preventScroll: true });
+  fitTables();
+  if (focused !== document.activeElement) {
+    (focused.isConnected ? focused : byId("main")).focus({ preventScroll: true });
   }
+  if (scrollWanted !== null) scrollTo(0, scrollWanted);
+  scrollWanted = null;
+}
+
+function fitTables() {
+  document.querySelectorAll(".wide").forEach(fitTable);
 }
 
 function showCharts(charts, nowMs) {
@@ -159,10 +206,20 @@ function showCharts(charts, nowMs) {
 
 // --- events -------------------------------------------------------------------------------------
 
+// The browser would restore a scroll position before the view has arrived, so the page does that.
+function changeEntry() {
+  if (scrollWanted === null && shown === visited) scrolls.set(entry, scrollY);
+  entry = history.state ?? Math.random();
+  history.replaceState(entry, "");
+  scrollWanted = scrolls.get(entry) ?? null;
+}
+
 async function navigate() {
+  latestRequest++; // an answer that is on its way belongs to the previous address
+  changeEntry();
   const token = /^#enter=(.+)$/.exec(location.hash);
   if (token) await logIn(token[1]);
-  if (visited !== subject()) notify("said", "");
+  if (visited !== subject()) say("");
   visited = subject();
   byId("filter").value = place().query.get("filter") || "";
   refresh();
@@ -171,7 +228,7 @@ async function navigate() {
 function search(event) {
   const pages = [...place().query.keys()].filter((parameter) => parameter.startsWith("page."));
   const firstPages = Object.fromEntries(pages.map((parameter) => [parameter, ""]));
-  history.replaceState(null, "", linkWith({ ...firstPages, filter: event.target.value }));
+  history.replaceState(entry, "", linkWith({ ...firstPages, filter: event.target.value }));
   refresh();
 }
 
@@ -182,6 +239,8 @@ byId("skip").addEventListener("click", (event) => {
 byId("leave").addEventListener("click", logOut);
 byId("search").addEventListener("submit", (event) => event.preventDefault());
 byId("filter").addEventListener("input", search);
+history.scrollRestoration = "manual";
 addEventListener("hashchange", navigate);
+addEventListener("resize", fitTables);
 document.addEventListener("visibilitychange", () => document.hidden || refresh());
 navigate();

@@ -12,6 +12,7 @@ const LONG_WORD = /\S{37}/; // longer than an id: breaks anywhere, so as not to 
 const NUMBERS = new Set(["count", "bytes", "seconds", "per_second", "rate", "byte_rate"]);
 const RATES = new Set(["rate", "byte_rate"]);
 const TIMES = new Set(["since", "until"]);
+const PHONE_WIDTH = 655; // pixels, below which every table shows its rows as cards
 
 const totals = new WeakMap(); // by section: the recent totals of each cell that shows a rate
 
@@ -46,6 +47,19 @@ export function fillTable(section, table, answer, act) {
       else fillCell(cell, column, row[index], answer.now_ms);
     });
   });
+}
+
+// Shows the rows as cards while the columns don't fit. The width that the columns need is remembered
+// until the search changes, because a trial layout at each refresh would move the scroll position.
+export function fitTable(wide) {
+  const filter = place().query.get("filter") || "";
+  if (wide.dataset.filter !== filter) Object.assign(wide.dataset, { filter, needs: 0 });
+  const isNarrow = () => wide.clientWidth < Math.max(PHONE_WIDTH, wide.dataset.needs);
+  if (wide.hidden) return;
+  wide.classList.toggle("cards", isNarrow());
+  if (isNarrow() || wide.scrollWidth <= wide.clientWidth) return;
+  wide.dataset.needs = wide.scrollWidth;
+  wide.classList.add("cards");
 }
 
 function notesOf(table, answer) {
