@@ -5,6 +5,10 @@ subscriptions of one queue are called *siblings*. While several siblings are bei
 goes to the subscription whose binding best fits its route, whichever consumer it arrived on. A
 delivery that fits no binding stays with the subscription on which it arrived.
 
+A queue can also have a binding that nobody here reads: another program's, or that of a subscription
+that has ended. A delivery that fits such a binding best is *parked*, so that nobody acks it. If no
+subscription for it starts in time, the receiver fails, and the delivery returns to the queue.
+
 A delivery is always settled and renewed through the consumer that it arrived on, and counts towards
 that consumer's prefetch. So when a subscription closes, its consumer gets no more messages, but is
 kept until the siblings have settled its deliveries.
@@ -12,19 +16,27 @@ kept until the siblings have settled its deliveries.
 
 from __future__ import annotations
 
+import asyncio
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
 from ciphermq._common import patterns
-from ciphermq._common.telemetry import get_logger
+from ciphermq._common.hints import shell_words
 from ciphermq.client.connection.broker_connection import BrokerConnection
+from ciphermq.client.connection.store_changes import Declaration
 from ciphermq.client.context import ClientContext
+from ciphermq.client.queue_properties import Rows
 from ciphermq.client.receiving.consuming.consumer import QueueSubscription
 from ciphermq.client.receiving.consuming.deliveries import BrokerDelivery, ConsumerDeliveries
+from ciphermq.errors import PreconditionFailed
+from ciphermq.protocol.cmq2 import frames
 
-_log = get_logger("client")
+PARKING_TIME: Final = 5.0  # limit
+"""How long a subscription waits for its program to read the queue's other bindings, once an event
+of such a binding has arrived. A program's subscriptions don't all start at the same moment.
+"""
 
 _HUNG_DELAY: Final = 5.0
 """The delay in seconds with which a message is requeued if it is meant for a subscription whose
@@ -54,6 +66,34 @@ class SubscribedRoute(NamedTuple):
         return 2 if patterns.matches_topic(self.routing_key, key) else 1
 
 
+async def bindings_of(rows: Rows, queue: str) -> set[SubscribedRoute]:
+    """Return the bindings that the broker has for `queue`."""
+    return {
+        SubscribedRoute(row["exchange"], row.get("routing_key", ""))
+        async for row in rows("bindings", queue)
+        if row.get("queue") == queue
+    }
+
+
+def not_made_by(
+    context: ClientContext, queue: str, bindings: Iterable[SubscribedRoute]
+) -> set[SubscribedRoute]:
+    """Return those of the queue's `bindings` that this client has not made itself."""
+    return {it for it in bindings if not context.store.wants(Declaration(frames.Bind, queue, *it))}
+
+
+def shared_queue_error(queue: str, other: SubscribedRoute) -> PreconditionFailed:
+    """Return the refusal of a queue that also has the subscription `other`."""
+    words = ["--queue", queue, "--exchange", other.exchange, "--key", other.routing_key]
+    return PreconditionFailed(
+        f"the queue {queue!r} also has a subscription to {other.routing_key!r} of the exchange "
+        f"{other.exchange!r}, whose events this program would take. If another program reads "
+        "them, declare a queue for this one, and name it with `queue=` (--queue). If this program "
+        "wants them too, subscribe to them first. If nobody does, run `ciphermq receive "
+        f"{shell_words(*words)} --unsubscribe --wait 0`"
+    )
+
+
 @dataclass
 class Siblings:
     """One client's subscriptions of one queue."""
@@ -67,10 +107,24 @@ class Siblings:
     """Consumers of closed subscriptions, whose deliveries other subscriptions have yet to
     settle.
     """
-    ended: dict[SubscribedRoute, None] = field(default_factory=dict)
-    """The bindings of subscriptions that have ended. When a message of such a binding goes to
-    another subscription, a warning is logged once, and the binding is removed from here.
-    """
+    ended: set[SubscribedRoute] = field(default_factory=set)
+    """The bindings of subscriptions that have ended."""
+    foreign: set[SubscribedRoute] = field(default_factory=set)
+    """The bindings that the queue had at a `subscribe`, and that this client had not made."""
+
+    def forget(self, route: SubscribedRoute) -> None:
+        """Let any subscription take the remaining messages of a binding that has been removed."""
+        self.ended.discard(route)
+        self.foreign.discard(route)
+        if self.reading:
+            self.reading[0]._redistribute()
+
+    def unread_binding(
+        self, delivery: BrokerDelivery, route: SubscribedRoute
+    ) -> SubscribedRoute | None:
+        """Return an ended or foreign binding that fits `delivery` better than `route`, or None."""
+        others = (*self.ended, *self.foreign)
+        return next((it for it in others if it.fit(delivery) > route.fit(delivery)), None)
 
 
 class SiblingSubscription(QueueSubscription):
@@ -94,6 +148,8 @@ class SiblingSubscription(QueueSubscription):
         self._route = route
         self._siblings = siblings
         self._withdrawn = False
+        self._parked: list[BrokerDelivery] = []
+        self._parking_ends: asyncio.TimerHandle | None = None
         self._stops_alone = False
         """Whether this subscription is stopping, and was the client's last one on the queue. The
         broker then requeues all of this subscription's deliveries, so none of them may be passed to
@@ -107,6 +163,8 @@ class SiblingSubscription(QueueSubscription):
 
     def start(self) -> None:
         """Begin to consume, and take over other subscriptions' deliveries that fit this binding."""
+        if not self._siblings.reading:
+            self._forget_own_bindings()
         self._siblings.reading.append(self)
         self._redistribute()
         super().start()
@@ -116,7 +174,7 @@ class SiblingSubscription(QueueSubscription):
         if self._withdrawn:
             return
         self._withdrawn = True
-        self._siblings.ended[self._route] = None
+        self._note_end()
         self._redistribute()
         # Batches that this subscription has opened stay with it until it is closed. Some of them
         # arrived on the consumer of another subscription, and count towards that consumer's
@@ -136,10 +194,14 @@ class SiblingSubscription(QueueSubscription):
     def _redistribute(self) -> None:
         reading = self._siblings.reading
         waiting = [(delivery, each) for each in reading for delivery in each._buffer]
+        waiting += [(it, each) for each in reading for it in each._parked if not it.lost]
         for each in reading:
-            each._buffer = deque()
+            each._buffer, each._parked = deque(), []
         for delivery, each in sorted(waiting, key=lambda pair: pair[0].tag):
             each._delivered(delivery)
+        for each in reading:
+            if not each._parked:
+                each._stop_parking_timer()
 
     def _delivered(self, delivery: BrokerDelivery) -> None:
         if self._stops_alone:
@@ -155,17 +217,39 @@ class SiblingSubscription(QueueSubscription):
             delivery.requeue_later(delivery.live, delay=_HUNG_DELAY, tried=False)
             return
         delivery.reader = reader
-        fit = reader._route.fit(delivery)
-        for route in [each for each in self._siblings.ended if each.fit(delivery) > fit]:
-            del self._siblings.ended[route]
-            _log.warning(
-                "a subscription has ended, and another of its queue now gets its messages: give "
-                "each subscription a queue of its own, or unsubscribe",
-                queue=self.queue,
-                exchange=route.exchange,
-                routing_key=route.routing_key,
-            )
-        QueueSubscription._delivered(reader, delivery)
+        if self._siblings.unread_binding(delivery, reader._route) is None:
+            QueueSubscription._delivered(reader, delivery)
+            return
+        reader._parked.append(delivery)
+        if reader._parking_ends is None:
+            loop = asyncio.get_running_loop()
+            reader._parking_ends = loop.call_later(PARKING_TIME, reader._end_parking)
+
+    def _note_end(self) -> None:
+        if self._context.store.wants(Declaration(frames.Bind, self.queue, *self._route)):
+            self._siblings.ended.add(self._route)
+
+    def _forget_own_bindings(self) -> None:
+        """Stop counting bindings as foreign if this client has made them meanwhile.
+
+        A program may subscribe to several patterns, and read them all with one receiver.
+        """
+        self._siblings.foreign = not_made_by(self._context, self.queue, self._siblings.foreign)
+
+    def _end_parking(self) -> None:
+        """Fail if a parked delivery still belongs to a binding that nobody here reads."""
+        self._forget_own_bindings()
+        self._redistribute()
+        self._stop_parking_timer()
+        for delivery in () if self._withdrawn else self._parked:
+            if other := self._siblings.unread_binding(delivery, self._route):
+                self.fail(shared_queue_error(self.queue, other))
+                return
+
+    def _stop_parking_timer(self) -> None:
+        if self._parking_ends is not None:
+            self._parking_ends.cancel()
+            self._parking_ends = None
 
     def _all_consumers(self) -> list[ConsumerDeliveries]:
         siblings = self._siblings
@@ -186,10 +270,11 @@ class SiblingSubscription(QueueSubscription):
 
     async def stop(self, limit: float) -> None:
         """Stop, and requeue the unsettled messages, except those that other subscriptions hold."""
+        self._stop_parking_timer()
         if self in self._siblings.reading:
             self._siblings.reading.remove(self)
             if not self._withdrawn:
-                self._siblings.ended[self._route] = None
+                self._note_end()
         # Check for other subscriptions, not only for their consumers: a subscription can be passed
         # a delivery before its own consumer has started.
         self._stops_alone = not self._siblings.reading and all(
