@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import sys
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -130,7 +131,7 @@ def test_a_pipe_or_a_device_is_a_target(broker: Broker, tmp_path: Path) -> None:
     assert send("bob", file_with(tmp_path, b"one\ntwo\n")) == 0
     assert receive("-n", 1, "--to", os.devnull, "--inbox", tmp_path / "inbox") == 0
     os.mkfifo(pipe := tmp_path / "pipe")
-    reader = os.open(pipe, os.O_RDONLY | os.O_NONBLOCK)
-    assert receive("-n", 1, "--raw", "--to", pipe) == 0
-    assert os.read(reader, 100) == b"two\n"
-    os.close(reader)
+    with ThreadPoolExecutor(1) as pool:
+        read = pool.submit(pipe.read_bytes)
+        assert receive("-n", 1, "--raw", "--to", pipe) == 0
+        assert read.result() == b"two\n"

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import errno
 import fcntl
 import os
+import select
 import shlex
 import sys
 import termios
@@ -13,7 +15,7 @@ from typing import IO, Any
 
 __all__ = [
     "has_terminal", "is_broken_pipe", "is_terminal", "quote", "quote_printably", "save_terminal",
-    "typed_ahead",
+    "typed_ahead", "unread_in_pipe", "write_to_pipe",
 ]  # fmt: skip
 
 
@@ -55,6 +57,38 @@ def save_terminal() -> Callable[[], None] | None:
 def is_broken_pipe(error: OSError) -> bool:
     """Return whether `error` may mean that nobody reads standard output any more."""
     return isinstance(error, BrokenPipeError)
+
+
+def unread_in_pipe(descriptor: int) -> int:
+    """Return how many bytes wait in the pipe that `descriptor` writes to, or 0 if the system
+    doesn't tell a writer. Raise `BrokenPipeError` if the pipe has no reader any more.
+    """
+    unread = int.from_bytes(fcntl.ioctl(descriptor, termios.FIONREAD, bytes(4)), sys.byteorder)
+    poll = select.poll()
+    poll.register(descriptor, select.POLLOUT)
+    if any(events & (select.POLLERR | select.POLLHUP) for _, events in poll.poll(0)):
+        raise BrokenPipeError(errno.EPIPE, os.strerror(errno.EPIPE))
+    return unread
+
+
+def write_to_pipe(descriptor: int, data: memoryview, timeout: float) -> int:
+    """Write as much of `data` as the pipe has room for, and return the number of bytes.
+
+    Return 0 if the pipe has no room within `timeout` seconds, or if the system can't tell.
+    """
+    poll = select.poll()
+    poll.register(descriptor, select.POLLOUT)
+    if not poll.poll(timeout * 1000):
+        return 0
+    # Other programs may share the descriptor's flags, so change the flags only for this write.
+    was_blocking = os.get_blocking(descriptor)
+    os.set_blocking(descriptor, False)
+    try:
+        return os.write(descriptor, data)
+    except BlockingIOError:
+        return 0
+    finally:
+        os.set_blocking(descriptor, was_blocking)
 
 
 def quote(word: str) -> str:

@@ -17,7 +17,7 @@ assert sys.platform == "win32"  # noqa: S101
 
 __all__ = [
     "has_terminal", "is_broken_pipe", "is_terminal", "quote", "quote_printably", "save_terminal",
-    "typed_ahead",
+    "typed_ahead", "unread_in_pipe", "write_to_pipe",
 ]  # fmt: skip
 
 _KEY_EVENT: Final = 1
@@ -88,6 +88,19 @@ def is_broken_pipe(error: OSError) -> bool:
         with suppress(OSError):
             return _has_lost_reader(api.handle_of(1))
     return isinstance(error, BrokenPipeError)
+
+
+def unread_in_pipe(descriptor: int) -> int:
+    """Only check that the pipe has a reader."""
+    if _has_lost_reader(api.handle_of(descriptor)):
+        raise BrokenPipeError(errno.EPIPE, "Broken pipe")
+    return 0
+
+
+def write_to_pipe(descriptor: int, data: memoryview, timeout: float) -> int:
+    """Write nothing, because a write to an anonymous pipe may always block."""
+    del descriptor, data, timeout
+    return 0
 
 
 def _has_lost_reader(handle: int) -> bool:
