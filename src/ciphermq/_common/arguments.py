@@ -2,7 +2,7 @@
 
 Each function takes the argument's name and its value. It returns the value to use, or raises a
 `UsageError` that names the argument. The error never quotes text or bytes, because they may be a
-payload that was passed in the wrong place. The exception is text that was passed as a duration.
+payload that was passed in the wrong place. The exception is text that was passed as a time.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from __future__ import annotations
 import math
 import os
 from collections.abc import AsyncIterable, Iterable, Mapping
-from datetime import timedelta
+from datetime import datetime, timedelta
 from enum import Enum
 from pathlib import Path
 from typing import Any, Final, SupportsFloat, SupportsIndex
@@ -104,6 +104,21 @@ def seconds(argument: str, value: object) -> float:
 def optional_seconds(argument: str, value: object) -> float | None:
     """Return `value` as seconds, or None if it is None."""
     return None if value is None else seconds(argument, value)
+
+
+def moment(argument: str, value: object) -> datetime:
+    """Return `value`, which must be a `datetime` with a time zone."""
+    if not isinstance(value, datetime):
+        raise wrong(argument, "a datetime", value, quote=True)
+    if value.utcoffset() is None:
+        # Many database columns return UTC times without their zone, and Python would take those
+        # for local times.
+        raise UsageError(
+            f"`{argument}` needs a time zone, and {value} has none: write "
+            f"`{argument}.replace(tzinfo=UTC)` if it is in UTC, or `{argument}.astimezone()` if it "
+            "is local time"
+        )
+    return value
 
 
 def flag(argument: str, value: object) -> bool:

@@ -6,7 +6,7 @@ import asyncio
 import math
 from collections.abc import Iterator, MutableSequence
 from datetime import datetime
-from typing import Any, Final, cast
+from typing import Any, Final
 
 from ciphermq._common import arguments, clock
 from ciphermq._common.quantities import Seconds
@@ -165,8 +165,8 @@ class OutboxBase:
 
         Args:
             to: The client or group that has lost them.
-            since: All messages whose "done" receipt came at this time or later are resent. A time
-                without a time zone is local time. If the receiver's Inbox has the setting
+            since: All messages whose "done" receipt came at this time or later are resent. It must
+                have a time zone. If the receiver's Inbox has the setting
                 `remember`, this time must lie within that period. The Inbox refuses older messages
                 without sending a receipt, so they stay in the Outbox until you `cancel` them.
 
@@ -174,14 +174,14 @@ class OutboxBase:
             How many messages are waiting to be sent again, and how many were left out.
 
         Raises:
-            UsageError: The Outbox has had no message for `to`, or `since` is not in the past.
+            UsageError: The Outbox has had no message for `to`, or `since` has no time zone or is
+                not in the past.
             StoreError: The Outbox can't be written. Some messages may already have been put back,
                 and another call adds the rest. Until then, later messages with the same `key` may
                 be held up.
         """
         ids.check_receiver(arguments.text("to", to))
-        if not isinstance(cast("object", since), datetime):
-            raise arguments.wrong("since", "a datetime", since)
+        since = arguments.moment("since", since)
         now = self._store.now_ms()
         try:
             since_ms = math.floor(since.timestamp() * 1000)

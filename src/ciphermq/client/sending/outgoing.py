@@ -117,15 +117,7 @@ def _days_and_time(milliseconds: int) -> str:
 
 
 def _timestamp(at: object) -> int:
-    if not isinstance(at, datetime):
-        raise arguments.wrong("at", "a datetime", at, quote=True)
-    if at.utcoffset() is None:
-        # Many database columns return UTC times without their zone, and Python would take those
-        # for local times.
-        raise UsageError(
-            f"`at` needs a time zone, and {at} has none: write `at.replace(tzinfo=UTC)` if it is "
-            "in UTC, or `at.astimezone()` if it is local time"
-        )
+    at = arguments.moment("at", at)
     try:
         return round(at.timestamp() * 1000)
     except (ValueError, OverflowError, OSError) as error:
