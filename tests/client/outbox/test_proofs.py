@@ -42,6 +42,13 @@ def test_only_an_expected_signer_counts(deployment: Deployment, files: Any, rece
         verify_receipt(receipt, MESSAGE, signers="bobby", **files)
 
 
+def test_a_groups_receipt_needs_signers(deployment: Deployment, files: Any) -> None:
+    bob = deployment.load("bob")
+    assert verify_receipt(signed_by(bob, "bob"), MESSAGE, **files).receiver == "bob"
+    with pytest.raises(ReceiptInvalid, match="members in `signers`"):
+        verify_receipt(signed_by(bob, "alice/team"), MESSAGE, **files)
+
+
 def test_a_mistaken_argument_turns_no_check_off(deployment: Deployment, files: Any) -> None:
     receipt = signed_by(deployment.load("bob"), "bob")
     mistakes = {"signers": []}, {"signers": "a/b"}, {"crl": None}, {"dedicated_issuer": "false"}

@@ -9,15 +9,12 @@ from typing import cast
 import msgspec
 
 from ciphermq._common import textfile
-from ciphermq._common.telemetry import get_logger
 from ciphermq.crypto import receipts
 from ciphermq.crypto.pki import names, pem
 from ciphermq.crypto.pki.verify import ChainVerifier
 from ciphermq.errors import IdentityError, ReceiptInvalid, RevocationListStale, UsageError
 from ciphermq.protocol import ids
 from ciphermq.protocol.receipt import parse
-
-_log = get_logger("client")
 
 
 class DeliveryProof(msgspec.Struct, frozen=True):
@@ -29,9 +26,8 @@ class DeliveryProof(msgspec.Struct, frozen=True):
         message_id: The message's id.
         sender: The client that sent it.
         receiver: The client or group that it was sealed for.
-        signer: The client that has signed the receipt. That is `receiver`, unless the receiver is a
-            group. In that case, the signer is known to be a member only if you have passed
-            `signers` to `verify_receipt`.
+        signer: The client that has signed the receipt. That is `receiver`, or one of `signers` if
+            the receiver is a group.
         queue: The queue that the sender addressed it to. The signer may have taken the message
             from a retry queue.
         done: True if the receiver has acked it, False if the receiver has rejected it.
@@ -69,7 +65,7 @@ def verify_receipt(
         crl: A PEM file with their CRLs, such as an identity's `crl.pem`. It is optional only with
             `dedicated_issuer`.
         signers: The clients that may have signed: the receiver, or the members of its group. None
-            accepts any client of the CA, even one that the message was not sent to.
+            accepts only a receipt that its signer has made in its own name.
         dedicated_issuer: Whether the CAs issue certificates only for this message queue, as with
             the identity's setting of that name. Then each of their client certificates may sign.
 
@@ -113,10 +109,9 @@ def verify_receipt(
     if expected is not None and verified.signer not in expected:
         raise ReceiptInvalid(f"the receipt's signer, {verified.signer!r}, is not among `signers`")
     if expected is None and said.receiver != verified.signer:
-        _log.warning(
-            "a group's receipt is verified without `signers`, so its signer may be no member",
-            group=said.receiver,
-            signer=verified.signer,
+        raise ReceiptInvalid(
+            f"{verified.signer!r} has signed the receipt in the name of {said.receiver!r}, as any "
+            "client could: name the group's members in `signers`"
         )
     outcomes = [
         each.done for each in said.ranges if each.base_id == base_id and each.bits >> index & 1
