@@ -70,7 +70,7 @@ PRINTED = {
         "SERVICE_UNRECORDED",
     ),
     "An Outbox without explicit receipts": (
-        "WATCHED_FOR", "WATCHED_ROWS", "WATCHED_BYTES", "WATCHED_SILENCE",
+        "WATCHED_FOR", "WATCHED_ROWS", "WATCHED_BYTES", "WATCHED_SILENCE", "UNCOLLECTED_RECEIPTS",
     ),
     "Messages": (
         "MAX_PAYLOAD", "PAYLOAD_IN_MEMORY", "MAX_TRANSIENT_PAYLOAD", "MAX_HEADERS",

@@ -15,7 +15,8 @@ import pytest
 import ciphermq
 from ciphermq import Client, Inbox, Receipts
 from ciphermq.client.outbox import watched_rows
-from ciphermq.client.outbox.relay import receipt_watch
+from ciphermq.client.outbox.relay import receipt_expiry, receipt_watch
+from ciphermq.client.outbox.relay.relay_receipts import RelayClient
 from ciphermq.errors import AccessRefused
 from ciphermq.protocol import ids
 from ciphermq.protocol.cmq2 import frames
@@ -253,3 +254,47 @@ async def test_a_relay_of_the_previous_release_repeats_nothing_and_hides_no_loss
     assert await alice.drain(stored.outbox, limit=TIMEOUT) == 1
     assert await payloads(bob) == [b"sent by the old relay", b"confirmed to today's relay"]
     assert watched(stored) == (1, 1)
+
+
+async def leave_receipts(alice: Client, bob: Client, stored: AnyOutbox) -> None:
+    stored.add(b"x")
+    await alice.drain(stored.outbox, limit=TIMEOUT)
+    (message,) = await bob.fetch()
+    message.ack()
+
+
+@pytest.mark.both_engines
+async def test_uncollected_receipts_expire_without_a_dead_letter_or_a_resend(
+    monkeypatch, broker: Broker, alice: Client, bob: Client, make_outbox: MakeOutbox
+) -> None:
+    monkeypatch.setattr(receipt_expiry, "UNCOLLECTED_RECEIPTS", 0.05)
+    stored = make_outbox()
+    await leave_receipts(alice, bob, stored)
+    queue = receipt_queue(stored)
+    await bob.close()  # this waits for the receipt
+    await broker.reaches(queue, 0, 0)
+    await broker.restart()
+    await reconnected(alice)
+    await broker.holds(queue, 0, 0)
+    assert broker.engine.queue(f"dead.{queue}") is None
+    assert await alice.drain(stored.outbox, limit=TIMEOUT) == 0
+
+
+async def test_a_new_outbox_deletes_only_abandoned_queues(
+    monkeypatch, broker: Broker, alice: Client, bob: Client, tmp_path: Path
+) -> None:
+    with ExitStack() as stack:
+        abandoned, recent, explicit, new = (
+            AnyOutbox(stack, tmp_path / f"{name}.db", alice.identity) for name in "arxn"
+        )
+        for stored in (abandoned, explicit, recent):
+            await leave_receipts(alice, bob, stored)
+            await broker.reaches(receipt_queue(stored), 1, 0)
+        await alice.update_queue(receipt_queue(explicit), ttl_ms=None)  # as a service's queue
+        at_ms = broker.engine.oldest_message_ms(receipt_queue(recent))
+        at_ms += receipt_expiry.UNCOLLECTED_RECEIPTS * 500
+        monkeypatch.setattr(RelayClient, "confirmed_now_ms", lambda _: at_ms)
+        new.add(b"x")
+        await alice.drain(new.outbox, limit=TIMEOUT)
+        left = {row["name"] async for row in alice.rows("queues", "alice/receipts-")}
+        assert left == set(map(receipt_queue, (recent, explicit, new)))

@@ -9,12 +9,13 @@ If no process does, the keys are kept until they reach the maximum retention.
 from __future__ import annotations
 
 import hashlib
+from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
 import msgspec
 
-from ciphermq._common import disk, limits
+from ciphermq._common import clock, disk, limits, system
 from ciphermq._common.decoding import UNDECODABLE
 from ciphermq._common.presence import matching
 from ciphermq.client.identity.sealing_keys import SealingKeys
@@ -23,7 +24,7 @@ from ciphermq.errors import IdentityError
 OUTBOXES: Final = "outboxes"
 
 
-class OutboxHold(msgspec.Struct, frozen=True):
+class OutboxHold(msgspec.Struct, frozen=True, omit_defaults=True):
     """A note that the Outbox at `place` needs the identity's keys from `day` on.
 
     Days count from 1970. Day 0 means all keys, including the key files from before the identity had
@@ -32,6 +33,8 @@ class OutboxHold(msgspec.Struct, frozen=True):
 
     place: str
     day: int
+    until_ms: int = 0
+    """When the hold ends by itself, or 0 if it doesn't."""
 
 
 def hold_file(keys: SealingKeys, place: str) -> Path:
@@ -49,9 +52,10 @@ def read_hold(path: Path) -> OutboxHold:
         return OutboxHold("an unknown place", 0)
 
 
-def write_hold(keys: SealingKeys, place: str, day: int) -> None:
+def write_hold(keys: SealingKeys, place: str, day: int, until_ms: int = 0) -> None:
     """Record that the Outbox at `place` needs the keys from `day` on, if that has changed."""
-    path, hold = hold_file(keys, place), OutboxHold(place.encode(errors="replace").decode(), day)
+    path = hold_file(keys, place)
+    hold = OutboxHold(place.encode(errors="replace").decode(), day, until_ms)
     if read_hold(path) != hold:
         disk.make_private_directory(path.parent)
         disk.write_file(path, msgspec.json.encode(hold) + b"\n", replace=True)
@@ -69,6 +73,10 @@ def outbox_holds(keys: SealingKeys) -> list[tuple[int, str]]:
     holds = []
     for path in paths:
         hold = read_hold(path)
+        if 0 < hold.until_ms < clock.now_ms():
+            with suppress(OSError):
+                system.unlink(path)
+            continue
         remedy = f"run its relay or, if it is no longer used here, delete {path}"
         holds.append((hold.day, f"rows may wait in the outbox in {hold.place}: {remedy}"))
     return holds

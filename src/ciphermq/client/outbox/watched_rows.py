@@ -293,6 +293,28 @@ def prolong_payloads(before_ms: int, now_ms: int) -> Operation[None]:
     )
 
 
+def kept_until_ms() -> Operation[int]:
+    """Return when the last kept payload ends, or 0 if a payload is kept for another reason."""
+    ((payloads, entries, latest_ms),) = yield Sql(
+        f"SELECT count(*), count(e.id), max(e.since_ms) FROM {kept_payloads.TABLE} k"
+        f" LEFT JOIN {TABLE} e ON e.id = k.id AND e.route = k.route"
+    )
+    return int(latest_ms + WATCHED_FOR * 1000) if payloads == entries > 0 else 0
+
+
+def count_unanswered() -> Operation[int]:
+    """Return how many confirmed messages are kept because they lack a receipt."""
+    if not (yield from is_usable()):
+        return 0
+    rows = yield Sql(
+        "SELECT id, receivers, routing_key FROM ciphermq_outbox_route"
+        f" WHERE id IN (SELECT route FROM {TABLE})"
+    )
+    routes = {number: Route(names.split(","), "", queue) for number, names, queue in rows}
+    entries = yield from _read("store <> ''")
+    return sum(entry.unanswered(routes).bit_count() for entry in entries)
+
+
 def obsolete(now_ms: int) -> Operation[list[WatchedEntry]]:
     """Return the next entries that have expired, or whose rows have ended without their confirm
     being noted here: they were cancelled, or an older relay has sent them.

@@ -22,7 +22,7 @@ from ciphermq._common import limits
 from ciphermq.errors import AccessRefused, BadRequest, NotFound, QueueFull
 from ciphermq.protocol import bitmap
 from ciphermq.protocol.bitmap import Bitmap
-from ciphermq.protocol.ids import DEAD_PREFIX, message_id
+from ciphermq.protocol.ids import DEAD_PREFIX, message_id, receipt_queue_owner
 from ciphermq.protocol.payload import parse_queue
 from ciphermq.protocol.topology import DeadInfo, QueueSpec
 from ciphermq.server.broker.history import DeliveryHistory
@@ -90,7 +90,10 @@ class DeadLetters:
     ) -> None:
         """Dead-letter messages with one journal record. None of the messages may be unacked."""
         queue = entry.queue
-        targets = self._targets(entry, bits)
+        # Nobody has a use for a receipt that its sender has not collected in time, so it is only
+        # deleted.
+        is_dropped = reason == "expired" and receipt_queue_owner(queue.spec.name) is not None
+        targets = [] if is_dropped else self._targets(entry, bits)
         info = DeadInfo(
             queue=queue.spec.name,
             reason=reason[:MAX_DEAD_REASON],
@@ -106,8 +109,9 @@ class DeadLetters:
             queue.all_switches,
         )
         lsn = self._state.append(RecordKind.DEAD, record)
-        self._count(info.reason, bits.bit_count())
-        self._state.port.count("dead", entry.batch, bits.bit_count())
+        if not is_dropped:
+            self._count(info.reason, bits.bit_count())
+            self._state.port.count("dead", entry.batch, bits.bit_count())
         self.move(entry, bits, targets, lsn, info)
 
     def _count(self, reason: str, messages: int) -> None:

@@ -11,6 +11,7 @@ from ciphermq._common.clock import now_ms
 from ciphermq._common.telemetry import get_logger
 from ciphermq.client.database.operations import Operation
 from ciphermq.client.outbox import watched_rows
+from ciphermq.client.outbox.relay.receipt_expiry import limit_receipts
 from ciphermq.client.outbox.relay.relay_parts import RelayParts
 from ciphermq.client.outbox.relay.relay_receipts import ReceiptTracker
 from ciphermq.client.outbox.resending import Receipts, ResendSchedule
@@ -65,12 +66,15 @@ class ReceiptWatch:
         A failure holds up no message. The tracker logs it, and keeps trying in the background.
         """
         names = [name for name in route.to if name not in self._prepared]
+        must_limit = not self._prepared and self._parts.policy is None
         self._prepared.update(names)
         with suppress(CipherMQError):
             for name in names:
                 await self._tracker.prepare()
                 if ids.group_owner(name) is None:  # a group's members log their own refusals
                     await self._check_access(name)
+            if must_limit:
+                await limit_receipts(self._parts.client, self._tracker.queue)
 
     async def _check_access(self, receiver: str) -> None:
         queue = f"queue:{self._tracker.queue}"

@@ -1,0 +1,56 @@
+"""Keeps the receipts of an Outbox that never runs again from filling the broker.
+
+A program that only drains its Outbox ends before its last receipts come, and a script may use each
+Outbox only once. So an Outbox without explicit `receipts` gives its queue of receipts a time to
+live. The broker deletes expired receipts, and makes no dead letters of them. Such an Outbox resends
+nothing because a receipt is missing, so it doesn't matter that one has expired.
+
+The queues themselves count against the broker's limit too. So a new Outbox deletes abandoned queues
+of the same client. The time to live marks those queues, so a service's queue is never deleted.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import Final
+
+from ciphermq._common import limits
+from ciphermq.client import queue_properties
+from ciphermq.client.outbox.relay.relay_receipts import RelayClient
+from ciphermq.errors import NotFound, PreconditionFailed
+from ciphermq.protocol import ids
+from ciphermq.protocol.cmq2 import frames
+
+UNCOLLECTED_RECEIPTS: Final = 90 * limits.DAY  # limit
+"""How long the broker keeps the receipts for an Outbox without explicit `receipts`. Once a receipt
+has waited half as long, a new Outbox of the same client may delete its queue.
+"""
+
+_DELETED_TOGETHER: Final = 10
+"""How many queues one new Outbox deletes at most, since its first message waits for that."""
+
+
+async def limit_receipts(client: RelayClient, queue: str) -> None:
+    """Give a new queue of receipts its time to live, and delete some abandoned queues."""
+    context, ttl_ms = client.context, round(UNCOLLECTED_RECEIPTS * 1000)
+    own = await context.request(frames.List, again=True, what="queues", prefix=queue, exact=True)
+    if any(row.get("ttl_ms") for row in own):
+        return
+    await queue_properties.update_queue(context, queue, {"ttl_ms": ttl_ms})
+    # A client may have many pages of such queues. Their names are random, so each new Outbox looks
+    # at another sample: the first page, and the page behind its own queue.
+    prefix, rows = ids.receipt_queue(context.name, ""), []
+    for after in (None, (queue, 1)):
+        rows += await context.request(
+            frames.List, again=True, what="queues", prefix=prefix, after=after
+        )
+    before_ms = client.confirmed_now_ms() - ttl_ms // 2
+    abandoned = {
+        row["name"]
+        for row in rows
+        if ids.receipt_queue_owner(row["name"]) and row.get("ttl_ms") == ttl_ms
+        if 0 < row.get("oldest_message_ms", 0) < before_ms
+    }
+    for name in sorted(abandoned)[:_DELETED_TOGETHER]:
+        with suppress(NotFound, PreconditionFailed):  # another process was quicker, or reads it
+            await context.request(frames.Delete, queue=name, if_unused=True)
