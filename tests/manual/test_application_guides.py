@@ -19,6 +19,7 @@ from support.sql.databases import Database
 from support.sql.postgres import PASSWORD, USER, Postgres, required_binaries
 from support.user.pages import commands, programs
 from support.user.terminals import Terminals
+from support.waiting import until
 
 pytestmark = pytest.mark.extended
 
@@ -239,7 +240,7 @@ def test_the_guides_receiver_continues_the_senders_trace(terminals: Terminals, s
 def test_the_guides_outbox_and_inbox_give_each_order_one_invoice(terminals: Terminals) -> None:
     terminals.start(*programs(OUTBOX_INBOX, heading="Receive with an Inbox"))
     terminals.run(*programs(OUTBOX_INBOX, heading="Send with an Outbox"))
-    assert terminals.rows("billing.db", "invoices") == [("milk",)]
+    until(lambda: terminals.rows("billing.db", "invoices") == [("milk",)])
     assert terminals.rows("billing.db", "invoices") == terminals.rows("shop.db", "orders")
 
 

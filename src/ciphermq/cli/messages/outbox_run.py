@@ -6,16 +6,16 @@ import asyncio
 import json
 from abc import ABC, abstractmethod
 from collections.abc import Coroutine
-from contextlib import closing, suppress
+from contextlib import closing
 from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
 
-from ciphermq._common import limits, system
+from ciphermq._common import limits
 from ciphermq.cli.messages.input import Input
 from ciphermq.cli.messages.input_position import InputPosition, OutboxPositions
 from ciphermq.cli.messages.input_search import follow_move, follow_rotation
 from ciphermq.cli.messages.lines import InputLines
+from ciphermq.cli.messages.outbox_tidying import release_keys, shrink
 from ciphermq.cli.messages.send_run import Advance, SendPlan, next_lines, warn
-from ciphermq.client.identity.outbox_holds import hold_file
 from ciphermq.client.outbox.base import store_of
 from ciphermq.errors import WaitTimeout
 
@@ -28,8 +28,8 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 _MAX_BACKLOG: Final = 64 * limits.MIB
-"""After adding this many bytes to an Outbox, a run waits until the relay has sent them. This limits
-the size of the Outbox's file.
+"""After adding this many bytes to an Outbox, a run waits until the relay has sent them. Only the
+relay can forget the oldest confirmed messages, so it must not fall far behind.
 """
 
 
@@ -75,12 +75,8 @@ class OutboxRun(ABC):
             # `ciphermq send` could still send more of the same input.
             await self._add_input()
             await self._wait_until_confirmed()
-        # An Outbox has a file that keeps the identity's old keys from being deleted. No message
-        # that needs those keys is left, so remove the file.
-        if not self._outbox.failed():
-            with suppress(OSError):
-                keys = self._client.identity.keys
-                system.unlink(hold_file(keys, str(self._outbox.path)))
+        release_keys(self._outbox, self._client.identity)
+        shrink(self._outbox)
 
     @abstractmethod
     async def _add_input(self) -> None:
