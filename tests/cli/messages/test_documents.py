@@ -188,7 +188,7 @@ def test_documents_are_remembered_while_keys_rotate_and_are_deleted(deployment, 
         assert run(["keys", "renew", "-i", "alice"]) == 0
         sent("in")
         holds += [first for first, _ in outbox_holds(Identity.load(alice).keys)]
-    assert len(set(holds)) == len(holds) == 4
+    assert len(set(holds)) == len(holds) == 5  # each run's, and the first run's kept document
     assert len(query("SELECT * FROM ciphermq_sent")) == 4
     assert received() == [SMALL]
 
