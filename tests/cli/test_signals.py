@@ -175,8 +175,9 @@ def test_a_reader_that_leaves_ends_the_receiver(
     receiver.popen.stdout.close()
     assert receiver.popen.wait(30) == 1
     assert receiver.popen.stderr is not None
-    assert receiver.popen.stderr.read() == b""
-    assert 0 < ready(capsys) < 100_000
+    (said,) = receiver.popen.stderr.read().splitlines()
+    assert b"went back to the queue" in said
+    assert ready(capsys) >= 99_999
 
 
 def test_at_a_terminal_it_shows_progress_and_what_is_promised(

@@ -64,7 +64,9 @@ class PipeOutput:
     def __init__(self, path: Path | None, render: Renderer) -> None:
         """Open the named pipe `path`, or use standard output if it is None."""
         self._path = path
-        self._descriptor = sys.stdout.fileno() if path is None else os.open(path, os.O_WRONLY)
+        self._descriptor = (
+            sys.stdout.fileno() if path is None else system.open_path(path, os.O_WRONLY)
+        )
         self._render = render
         self._rendered: list[bytes | memoryview] = []
         self._written = 0
