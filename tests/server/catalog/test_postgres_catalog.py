@@ -218,6 +218,15 @@ async def test_a_certificate_for_another_name_is_refused(
     assert "database.ca_cert_path" in await start_error(catalog)
 
 
+async def test_a_database_on_another_machine_is_verified_by_default(
+    server: Postgres, tls_server: Postgres, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    resolve = socket.getaddrinfo
+    monkeypatch.setattr(socket, "getaddrinfo", lambda _, *rest: resolve("127.0.0.1", *rest))
+    for postgres, step in ((server, 'tls = "prefer"'), (tls_server, "database.ca_cert_path")):
+        assert step in await start_error(postgres_catalog(postgres, "postgres", host="db.invalid"))
+
+
 async def test_a_database_that_demands_tls_refuses_a_log_in_without(tls_server: Postgres) -> None:
     error = await start_error(postgres_catalog(tls_server, "postgres", tls="off"))
     assert "database.user" in error
@@ -247,7 +256,7 @@ async def test_an_unverified_remote_database_gets_a_warning(
     await catalog.stop()
     assert "database.tls" not in caplog.text
     monkeypatch.setattr(DatabaseSection, "local", False)
-    catalog = postgres_catalog(server, database)
+    catalog = postgres_catalog(server, database, tls="prefer")
     await catalog.start()
     await catalog.stop()
     assert "database.tls" in caplog.text

@@ -44,7 +44,8 @@ def node(host: str) -> str:
 
 @pytest.mark.parametrize("host", LOCAL + REMOTE)
 def test_only_a_host_on_another_machine_needs_tls(tmp_path: Path, host: str) -> None:
-    text = f'[database]\nhost = "{host}"\n[engine]\nkind = "rabbitmq"\naddresses = ["{node(host)}"]'
+    text = f'[database]\nhost = "{host}"\ntls = "prefer"\n'
+    text += f'[engine]\nkind = "rabbitmq"\naddresses = ["{node(host)}"]'
     settings = load(tmp_path, text)
     found = [*rabbitmq_warnings(settings), *postgresql_warnings(settings, {})]
     assert [host in each for each in found] == ([True, True] if host in REMOTE else [])
@@ -67,13 +68,13 @@ def test_the_embedded_engine_logs_in_to_rabbitmq_only_with_a_database(tmp_path: 
 @pytest.mark.parametrize(
     ("keys", "warns"),
     [
-        ('host = "db"', True),
+        ('host = "db"', False),
         ('host = "db"\ntls = "off"', True),
         ('host = "db"\ntls = "prefer"\nca_cert_path = "ca.crt"', True),
         ('host = "db"\nca_cert_path = "ca.crt"', False),
         ('host = "db"\ntls = "verify"', False),
         ('host = "/run/postgresql"\ntls = "off"', False),
-        ('host = "localhost,db"', True),
+        ('host = "localhost,db"\ntls = "prefer"', True),
     ],
 )
 def test_postgresql_must_be_verified(tmp_path: Path, keys: str, warns: bool) -> None:
@@ -85,12 +86,14 @@ def test_postgresql_must_be_verified(tmp_path: Path, keys: str, warns: bool) -> 
 
 @pytest.mark.needs("v1")
 def test_a_file_of_1x_is_warned_of_too(tmp_path: Path) -> None:
-    settings = load(tmp_path, '[server]\nconnection_type = "tls"\n[database]\nhost = "db"')
+    settings = load(
+        tmp_path, '[server]\nconnection_type = "tls"\n[database]\nhost = "db"\ntls = "off"'
+    )
     assert len(list(postgresql_warnings(settings, {}))) == 1
 
 
 def test_the_password_in_a_url_is_never_shown(tmp_path: Path) -> None:
-    settings = load(tmp_path, '[database]\nhost = "postgres://me:hunter2@db/x"')
+    settings = load(tmp_path, '[database]\nhost = "postgres://me:hunter2@db/x"\ntls = "off"')
     found = [*postgresql_warnings(settings, {}), *ineffective_settings(settings, {})]
     assert len(found) == 2
     with pytest.raises(ConfigError, match="URL") as refused:
@@ -207,6 +210,7 @@ def test_config_check_warns_without_connecting(
         "ENGINE__ADDRESSES": "mq.invalid",
         "ENGINE__PASSWORD": "x",
         "DATABASE__HOST": "db.invalid",
+        "DATABASE__TLS": "prefer",
         "HTTP_NAMES": "false",
     }.items():
         monkeypatch.setenv(f"CIPHERMQ_{key}", value)

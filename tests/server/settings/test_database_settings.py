@@ -52,6 +52,9 @@ def test_a_database_is_local_only_if_all_its_hosts_are() -> None:
     ("text", "verified"),
     [
         ("", False),
+        ("host = 'db'", True),
+        ("host = 'localhost,db'", True),
+        ("host = 'db'\ntls = 'prefer'", False),
         ("ca_cert_path = 'ca.crt'", True),
         ("ca_cert_path = ''", False),
         ("tls = 'verify'", True),

@@ -382,6 +382,9 @@ def _explain_network(error: OSError) -> str:
                 "or database.port"
             )
         case ConnectionError() if "SSL" in str(error):
-            return "it does not speak TLS, which database.tls demands"
+            return (
+                "it does not speak TLS, which database.tls demands: switch TLS on there, or set "
+                'database.tls = "prefer" if you trust the network'
+            )
         case _:
             return f"it can't be reached: {error}"

@@ -60,7 +60,7 @@ class DatabaseSection(Section):
     tls: Literal["auto", "verify", "prefer", "off"] = Field(
         default="auto",
         description="verify (certificate and host name), prefer (encrypted if possible, never "
-        "verified), off, or auto: verify where ca_cert_path is given, else prefer",
+        "verified), off, or auto: verify, but prefer on this machine without a ca_cert_path",
     )
     ca_cert_path: Path | None = Field(
         default=None,
@@ -117,7 +117,9 @@ class DatabaseSection(Section):
     @property
     def verified(self) -> bool:
         """Whether the database's certificate is verified."""
-        return self.tls == "verify" or (self.tls == "auto" and self.ca_cert_path is not None)
+        if self.tls == "auto":
+            return self.ca_cert_path is not None or not self.local
+        return self.tls == "verify"
 
     @property
     def local(self) -> bool:
