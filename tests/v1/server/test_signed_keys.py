@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import shutil
+from collections import Counter
 from collections.abc import AsyncIterator
 from pathlib import Path
 
@@ -12,12 +13,15 @@ import pytest
 
 from ciphermq import Client, connect
 from ciphermq.client.identity.identity import Identity
+from ciphermq.protocol.topology import QueueSpec
 from ciphermq.protocol.v1_format import SessionSeal
+from ciphermq.v1.cli.file_lines import FileLines
+from ciphermq.v1.cli.position import Destinations, PositionFiles
 from ciphermq.v1.client_settings import ReceiverFile, SenderFile
 from ciphermq.v1.keys import V1Key, fingerprint, write_public_key
 from ciphermq.v1.message import Dialect
 from ciphermq.v1.programs.key_files import ReceiverKeyFiles
-from ciphermq.v1.programs.peer import V1Peer
+from ciphermq.v1.programs.peer import Reporter, V1Peer
 from ciphermq.v1.programs.receiver import V1Receiver
 from ciphermq.v1.programs.record import ReceivedFile
 from ciphermq.v1.programs.sender import V1Sender
@@ -40,7 +44,7 @@ async def v1_rig(deployment: Deployment, engine: Engine, tmp_path: Path) -> Asyn
     async with running_broker(
         deployment,
         on=engine,
-        storage={"directory": tmp_path / "data"},
+        storage={"directory": tmp_path / "broker"},
         one_x={"enabled": True},
         access={"allow_all": True},
     ) as broker:
@@ -65,6 +69,19 @@ async def send_samples(rig: V1Rig, directory: Path, count: int) -> None:
     file = SenderFile(**settings(rig, "alice"), receiver_client_ids=["bob"])
     keys = ReceiverKeyFiles(directory, file.generation, accept_new=False)
     await V1Sender(file, V1Peer.of(file), keys, DIALECT, lambda *_, **__: None, count=count).run()
+
+
+async def send_file(rig: V1Rig, path: Path, say: Reporter) -> None:
+    """Send the file at full speed, and wait for room in a full queue."""
+    own = {"receiver_client_ids": ["bob"], "one_x": {"dialect": "ciphermq-1.4"}}
+    file = SenderFile(**settings(rig, "alice"), **own)
+    keys = ReceiverKeyFiles(path.parent, file.generation, accept_new=False)
+    sender = V1Sender(file, V1Peer.of(file), keys, DIALECT, say, follows=True)
+    positions = PositionFiles(path.with_name("config.json"))
+    with positions.locked(str(path)):
+        lines = FileLines(str(path), positions, say)
+        await lines.begin(Destinations.of(file, "alice", sender.id_form))
+        await sender.run_resumable(lines, "the same command")
 
 
 async def library_client(rig: V1Rig, name: str, directory: Path) -> Client:
@@ -111,6 +128,40 @@ async def test_the_receiver_accepts_the_sender_and_the_library(
     lines = [json.loads(line) for line in record.path.read_text().splitlines()]
     assert [each["sender"] for each in lines] == ["alice"] * 6
     assert [each["message"] for each in lines[3:]] == ["routed", "routed", "by name"]
+
+
+async def test_a_file_arrives_once_and_in_order_after_a_full_queue_and_a_rerun(
+    v1_rig: V1Rig, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The rerun starts from the position that a kill in the first portion would have left."""
+    monkeypatch.setattr("ciphermq.v1.programs.sending.publisher.backoff", lambda _: 0.02)
+    queue = QueueSpec(name="q", owner="bob", max_messages=40)
+    await v1_rig.broker.server.context.engine.declare_queue(queue)
+    file, path = ReceiverFile(**settings(v1_rig, "bob")), tmp_path / "orders"
+    lines, events = [f"order {number}" for number in range(300)], Counter[str]()
+
+    def say(event: str, _line: str, /, **_: object) -> None:
+        if event == "encrypted" and event not in events:
+            shutil.copytree(tmp_path / "data", tmp_path / "killed")
+        events[event] += 1
+
+    bob = await v1_rig.peer("bob")
+    signer = Identity(v1_rig.rig.deployment.identity("bob"), None).signer
+    await bob.ask(f"register_signed_key {signed_key(signer, 'bob', KEY.public_key)}")
+    await bob.ask(f"register_public_key {write_public_key(KEY.public_key)}")
+    path.write_text("".join(f"{line}\n" for line in lines[:250]))
+    with ReceivedFile(tmp_path / "received.jsonl") as record:
+        receiver = V1Receiver(file, V1Peer.of(file), KEY, DIALECT, record, say, count=len(lines))
+        async with asyncio.TaskGroup() as tasks:
+            sending = tasks.create_task(send_file(v1_rig, path, say))
+            await until_async(lambda: "retry" in events)
+            tasks.create_task(receiver.run())
+            await sending
+            shutil.copytree(tmp_path / "killed", tmp_path / "data", dirs_exist_ok=True)
+            path.write_text("".join(f"{line}\n" for line in lines))
+            await send_file(v1_rig, path, say)
+    assert [json.loads(line)["message"] for line in record.path.read_text().splitlines()] == lines
+    assert events["encrypted"] == 250 + 300
 
 
 async def test_the_sender_accepts_the_librarys_key(v1_rig: V1Rig, tmp_path: Path) -> None:
