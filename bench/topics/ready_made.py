@@ -3,7 +3,8 @@
 Server, sender and receiver are the commands themselves, with their output going to files. The time
 includes the sender's start. ``--beside SRC`` measures another release in alternating rounds:
 
-    git archive COMMIT src | tar -x -C /tmp/old && python -m bench ready-made --beside /tmp/old/src
+    git archive --prefix=build/old/ COMMIT src | tar -x
+    python -m bench ready-made --beside build/old/src
 """
 
 from __future__ import annotations
