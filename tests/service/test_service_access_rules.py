@@ -107,8 +107,10 @@ def as_table(text):
     return "[[access.rules]]\n" + re.sub(r", (\w+ = )", r"\n\1", members) + "\n"
 
 
-def test_every_printed_rule_has_a_test_here():
-    assert set(PRINTED) == {"access.md", "celery.md", "outbox.md", "patterns.md"}
+def test_every_printed_rule_has_a_test():
+    # The ready-made programs are no services, so their guide's own test applies its rule.
+    for_services = set(PRINTED) - {"sender-and-receiver.md"}
+    assert for_services == {"access.md", "celery.md", "outbox.md", "patterns.md"}
 
 
 def test_the_rule_for_subscribers_lets_a_service_bind_and_consume(pair, caplog):
