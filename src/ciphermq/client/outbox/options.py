@@ -54,7 +54,7 @@ class SendOptions(NamedTuple):
     receipts: bool = True
     """If False, the messages ask for no receipts, even in an Outbox that uses receipts."""
     topic: str | None = None
-    on_reject: OnReject = "continue"
+    on_reject: OnReject = "hold"
 
     def checked(self, policy: Receipts | None, now_ms: int) -> Addition:
         """Validate the options for an Outbox whose receipt settings are `policy`."""
@@ -87,7 +87,7 @@ class SendOptions(NamedTuple):
         # With receipts, each receiver's inbox queue gets its own row, so that a receiver that is
         # offline doesn't affect the others.
         apart = receipts and not (route.exchange or route.routing_key)
-        return [Route(name) for name in route.to] if apart else [route]
+        return [Route(name) for name in route.to] if apart and len(route.to) > 1 else [route]
 
     def _topic_routes(self, *, receipts: bool) -> list[Route]:
         topic = ids.check_topic(arguments.name("topic", self.topic))

@@ -191,7 +191,6 @@ class KeyedSender(Application):
                     if self.choices.random() < 0.5:
                         sent.options["on_reject"] = "continue"
                     elif sent.options["key"] is not None:
-                        sent.options["on_reject"] = "hold"
                         self._record.holding.add(sent.number)
                     added.append((self._add(db, sent), sent))
                 if self.choices.random() < 0.1:
