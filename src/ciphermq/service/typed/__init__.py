@@ -10,6 +10,7 @@ into a value.
 - `unions`: a tag, which is a field with a constant value, decides between a union's classes.
   Without a tag, exactly one class must fit.
 - `comparing`: what counts as the same value.
+- `columns`: a large value is examined column by column first, which is only a shortcut.
 - `loose_fields`: a value that doesn't fit its annotation is sent if all of its data arrives.
 - `misfits`: an error quotes only names from the application's code, never the payload.
 - `documents`: splits JSON into parts without changing their text.

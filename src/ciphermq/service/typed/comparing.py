@@ -19,7 +19,7 @@ from itertools import repeat
 from types import NoneType
 from typing import Any, Final
 
-from ciphermq.service.typed import records
+from ciphermq.service.typed import columns, records
 from ciphermq.service.typed.misfits import Misfit
 from ciphermq.service.typed.shapes import BINARY, SCALARS, Kind, TypeShape, class_shape
 
@@ -44,11 +44,12 @@ def difference(
 class Comparison:
     """Compares a sent value with the value that was read back, visiting each part once."""
 
-    __slots__ = ("_doubt", "_has_set", "_in_pydantic", "_write")
+    __slots__ = ("_doubt", "_has_set", "_in_pydantic", "_tries_columns", "_write")
 
     def __init__(self, write: Callable[[Any], bytes] | None) -> None:
         self._write = write
         self._in_pydantic = self._has_set = False
+        self._tries_columns = True
         self._doubt: Misfit | None = None
         """A difference that was found inside a pydantic object, but may be harmless.
 
@@ -140,6 +141,8 @@ class Comparison:
     ) -> Misfit | None:
         rest = shape if shape.kind is Kind.ANY else _UNKNOWN
         keys, values = shape.parts if shape.kind is Kind.MAPPING else (rest, rest)
+        if self._are_same_by_columns([sent], [got], len(sent)):
+            return None
         if sent.keys() == got.keys():
             typed = {it.name: part for it, part in zip(shape.fields, shape.parts, strict=False)}
             parts = (typed.get(key, values) for key in sent)
@@ -165,10 +168,19 @@ class Comparison:
             if sent == got:
                 return None
             sent, got = sorted(sent, key=self._sort_key), sorted(got, key=self._sort_key)
+        if self._are_same_by_columns(sent, got, len(sent)):
+            return None
         if shape.kind in (Kind.TUPLE, Kind.RECORD) and len(shape.parts) == len(sent):
             return self._first(sent, got, shape.parts)
         rest = shape if shape.kind is Kind.ANY else _UNKNOWN
         return self._first(sent, got, repeat(shape.parts[0] if shape.kind is Kind.ITEMS else rest))
+
+    def _are_same_by_columns(self, sent: Iterable[Any], got: Iterable[Any], count: int) -> bool:
+        if count < columns.MANY or not self._tries_columns:
+            return False
+        # One failure ends these attempts, or each level of a deep value would repeat the work.
+        self._tries_columns = columns.are_same(sent, got)
+        return self._tries_columns
 
     def _first(
         self, sent: Iterable[Any], got: Iterable[Any], shapes: Iterable[TypeShape]

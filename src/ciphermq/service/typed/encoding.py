@@ -13,16 +13,17 @@ from __future__ import annotations
 import copy
 import math
 import typing
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import lru_cache
+from types import GenericAlias
 from typing import Any, Final
 
 import msgspec
 
 from ciphermq.errors import UsageError
 from ciphermq.protocol.message import Payload
-from ciphermq.service.typed import pydantic_parts, records
+from ciphermq.service.typed import columns, pydantic_parts, records
 from ciphermq.service.typed.comparing import difference
 from ciphermq.service.typed.loose_fields import LooseComparison
 from ciphermq.service.typed.misfits import Ambiguous, Misfit
@@ -34,6 +35,9 @@ from ciphermq.service.typed.writing import Unwritable, parts_of, write, write_pa
 _JSON: Final = "application/json"
 _MASK: Final = b'"**********"'
 """The JSON that pydantic writes in place of a secret, such as a `SecretStr`."""
+
+_LARGE: Final = 1024
+"""From this many bytes of JSON on, a value is examined by `columns` first."""
 
 _REMEDY: Final = (
     "correct the annotation or the value (a subclass needs a union with a tag), and check the "
@@ -75,7 +79,15 @@ def _check_replacements(value: Any, data: bytes) -> None:
         return
     if class_shape(value.__class__).is_pydantic_class:
         value = value.__pydantic_serializer__.to_python(value, round_trip=True, warnings=False)
-    _find_replaced(value, has_null=b"null" in data, has_mask=_MASK in data)
+    has_mask = _MASK in data
+    if not has_mask and (found := _contents(value, data)) is not None and found.is_finite:
+        return
+    _find_replaced(value, has_null=b"null" in data, has_mask=has_mask)
+
+
+def _contents(value: Any, data: bytes | None) -> columns.Contents | None:
+    """Return what a large payload consists of, or None if each of its values must be visited."""
+    return columns.contents(value) if data is not None and len(data) > _LARGE else None
 
 
 def _find_replaced(value: Any, *, has_null: bool, has_mask: bool) -> None:
@@ -111,9 +123,7 @@ def _check_read_back(value: Any, data: bytes | None = None) -> None:
     # form, for example as a string.
     is_named = shape.kind is Kind.RECORD or (data is not None and shape.kind is Kind.VALUE)
     if not is_named or (read := _reader(shape)) is None:
-        for part in parts_of(value):
-            if type(part) not in SCALARS:
-                _check_read_back(part)
+        _check_parts(value, data)
         return
     try:
         got = read(value, data)
@@ -124,6 +134,31 @@ def _check_read_back(value: Any, data: bytes | None = None) -> None:
     if found is not None:
         remedy = TAG_REMEDY if isinstance(found, Ambiguous) else _REMEDY
         raise _NotPreserved(f"{found}. To send it, {remedy}")
+
+
+def _check_parts(value: Any, data: bytes | None) -> None:
+    """Check each object inside `value` against the object's own class."""
+    if type(value) in (list, tuple) and len(value) >= columns.MANY and _arrive_same(value, data):
+        return
+    if (found := _contents(value, data)) is not None and not found.has_record:
+        return
+    for part in parts_of(value):
+        if type(part) not in SCALARS:
+            _check_read_back(part)
+
+
+def _arrive_same(items: Sequence[Any], data: bytes | None) -> bool:
+    """Return True if the items are objects of one class, and all are read back unchanged."""
+    cls = type(items[0])
+    is_plain_record = records.is_record(cls) and not getattr(cls, "__parameters__", ())
+    if not is_plain_record or set(map(type, items)) != {cls}:
+        return False
+    if (read := _reader(class_shape(GenericAlias(list, cls)))) is None:
+        return False
+    try:
+        return columns.are_same(items, read(items, data))
+    except Misfit:
+        return False
 
 
 @lru_cache(maxsize=1024)

@@ -6,13 +6,14 @@ Running services and stored messages rely on this exact JSON, so it must not cha
 from __future__ import annotations
 
 import copy
+import sys
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from typing import Any, Final
 
 import msgspec
 
-from ciphermq.service.typed import documents, records
+from ciphermq.service.typed import columns, documents, records
 from ciphermq.service.typed.comparing import difference
 from ciphermq.service.typed.shapes import SCALARS, class_shape
 
@@ -26,6 +27,9 @@ def write(value: Any) -> bytes:
     """
     if class_shape(value.__class__).is_pydantic_class:
         return _with_computed_fields(value, _by_pydantic(value))
+    # Searching a large value for pydantic's dataclasses takes far longer than writing it.
+    if "pydantic.dataclasses" not in sys.modules or columns.contents(value) is not None:
+        return _ENCODER.encode(value)
     return write_part(value)
 
 
