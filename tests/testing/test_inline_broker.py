@@ -56,6 +56,24 @@ def listening(service, senders="*", **options):
     return texts
 
 
+def test_handlers_share_a_connection_that_is_closed_after_the_run(inline, shop, billing, tmp_path):
+    connections = []
+
+    @billing.handler(senders="shop")
+    def bill(text: str, db):
+        connections.append(db)
+        billing.send(db, text, to="shop")
+        if text == "bad":
+            raise KeyError
+
+    for text in ("a", "b", "bad", "c"):
+        send(shop, text)
+    inline.run_until_idle(billing, allow_errors=True)
+    assert [each.text for each in inline.sent(billing)] == ["a", "b", "c"]
+    assert connections[0] is connections[1]
+    assert list(tmp_path.glob("*-wal")) == []
+
+
 def test_an_order_and_its_answer_are_handled_once_in_the_tests_thread(inline, shop, billing):
     threads = set(threading.enumerate())
     answers = listening(shop)

@@ -12,6 +12,7 @@ from contextlib import (
     AbstractContextManager,
     ExitStack,
     asynccontextmanager,
+    closing,
     contextmanager,
     nullcontext,
 )
@@ -23,7 +24,7 @@ from typing import Any, NamedTuple, cast
 
 from ciphermq.client.database import failures, guard
 from ciphermq.client.database.drivers import AsyncDriver, driver_of
-from ciphermq.client.sqlite.store import begin_as_a_write_would
+from ciphermq.client.sqlite.store import SqliteStore, begin_as_a_write_would
 from ciphermq.service import enclosing
 from ciphermq.service.borrowed import BorrowedConnection
 from ciphermq.service.database import ServiceDatabase
@@ -31,6 +32,7 @@ from ciphermq.service.orm import sources
 from ciphermq.service.orm.sessions import in_greenlet
 from ciphermq.service.orm.sources import AlchemySource, DjangoSource, OrmSource
 from ciphermq.service.sqlite.file_database import SqliteFileDatabase
+from ciphermq.service.sqlite.idle_stores import IdleStores
 from ciphermq.service.sqlite.orm_database import SqliteOrmDatabase
 from ciphermq.testing.inline.aiosqlite_database import AiosqliteDatabase, begin_on_aiosqlite
 
@@ -66,6 +68,7 @@ class InlineDatabase:
         self._connection = connection
         self._warned: set[str] = set()
         self._aiosqlite: dict[AlchemySource, AiosqliteDatabase] = {}
+        self._stores: dict[SqliteFileDatabase, IdleStores[SqliteStore]] = {}
         self._open_blocks: list[object] = []
         """A token for each `Service.transaction` block that is now open as a savepoint in the
         test's own transaction.
@@ -159,7 +162,12 @@ class InlineDatabase:
     def transaction(self) -> Iterator[Any]:
         """See `ServiceDatabase.transaction`."""
         if (connection := self.test_connection()) is None:
-            with self.real().transaction() as db:
+            real = self.real()
+            with (
+                real.transaction_on(lambda: closing(_unsynced_connection(real)))
+                if isinstance(real, SqliteFileDatabase)
+                else real.transaction()
+            ) as db:
                 yield db
             return
         block = self._global_session_on(connection) or self._test_savepoint(
@@ -240,11 +248,25 @@ class InlineDatabase:
             # This is a handler's call on a plain SQLite file. Open an ordinary transaction, without
             # the `alone=True` of the `else` branch. On SQLite, that option lets the function call
             # `commit` itself, which only `on_start` functions may do.
-            with real.transaction() as db, self._enclosing(db):
+            with real.transaction_on(self._idle_stores(real).borrow) as db, self._enclosing(db):
                 yield db
         else:
             with real.transaction(alone=True) as db, self._joining_real():
                 yield db
+
+    def keeping_connection(self) -> AbstractContextManager[None]:
+        """Return a context manager in which handlers reuse their connection to a SQLite file, as a
+        worker's handlers do. Outside it no connection stays open, so a test may replace the file.
+        """
+        if isinstance(real := self.real(), SqliteFileDatabase):
+            return self._idle_stores(real).keeping()
+        return nullcontext()
+
+    def _idle_stores(self, real: SqliteFileDatabase) -> IdleStores[SqliteStore]:
+        if real not in self._stores:
+            connect = partial(_unsynced_connection, real)
+            self._stores[real] = IdleStores(connect, real.check_not_replaced)
+        return self._stores[real]
 
     @asynccontextmanager
     async def calling_async(self) -> AsyncIterator[Any]:
@@ -303,6 +325,15 @@ class InlineDatabase:
                 async with borrowed.working_async() as db:
                     yield db
         await borrowed.committed_async()
+
+
+def _unsynced_connection(real: SqliteFileDatabase) -> SqliteStore:
+    """Open a connection whose commits don't wait for the disk. The broker's messages are only in
+    memory, so a test can't survive a power cut anyway.
+    """
+    store = real.new_connection()
+    store.run("PRAGMA synchronous = OFF")
+    return store
 
 
 @contextmanager

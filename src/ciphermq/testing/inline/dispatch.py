@@ -5,6 +5,7 @@ from __future__ import annotations
 import heapq
 from collections import deque
 from collections.abc import Collection, Hashable, Mapping, Sequence
+from contextlib import ExitStack
 from itertools import count
 from typing import Final, NamedTuple
 
@@ -127,6 +128,14 @@ class InlineDispatcher:
         for service in self._services:
             await service.start(blocks=self._blocks)
         self._take_new(0)
+        with ExitStack() as connections:
+            for service in self._services:
+                connections.enter_context(service.database.keeping_connection())
+            await self._handle_due(last_offset_ms, allow_errors=allow_errors)
+        queues.offset_ms = last_offset_ms
+
+    async def _handle_due(self, last_offset_ms: int, *, allow_errors: bool) -> None:
+        queues = self._queues
         while self._next and self._next[0][0] <= clock.now_ms() + last_offset_ms:
             due_ms, _, delivery = heapq.heappop(self._next)
             if delivery.send.is_cancelled:
@@ -139,7 +148,6 @@ class InlineDispatcher:
                     raise
             self._advance(delivery.key)
             self._take_new(delivery.depth + 1)
-        queues.offset_ms = last_offset_ms
 
     def _advance(self, key: Hashable) -> None:
         """Schedule an ordering key's next delivery, if the first one has ended."""

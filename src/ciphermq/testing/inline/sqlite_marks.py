@@ -11,9 +11,10 @@ import atexit
 import secrets
 import sqlite3
 import weakref
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing, suppress
+from contextlib import ExitStack, closing, suppress
+from functools import cache
 from pathlib import Path
 from typing import Any, Final, Self
 
@@ -58,7 +59,7 @@ class MarkTable:
             # sender's connection can drop the table. We ignore errors, because that connection may
             # be closed, or belong to another thread.
             with suppress(sqlite3.Error):
-                if not mark.file or mark.read_row() is CommitStatus.OPEN:
+                if not mark.file or mark.is_uncommitted():
                     _rows(mark.connection, f"DROP TABLE IF EXISTS {self.name}")
         _left_in_files.update((file, self.name) for file in self._files)
         _drop_from_files()
@@ -135,17 +136,24 @@ class SqliteMark(SendMark):
 
     def _written_in(self, databases: list[Any]) -> Self:
         self.file = databases[0][2]
+        self.place = self.file or self.place
         self._table.note(self)
         return self
 
     def read(self, marks: Sequence[Self]) -> list[CommitStatus]:
-        return [each.read_row() for each in marks]
+        with ExitStack() as stack:
+            reader = cache(lambda: stack.enter_context(_connect(self.file)))
+            return [each.read_row(reader) for each in marks]
 
-    def read_row(self) -> CommitStatus:
+    def is_uncommitted(self) -> bool:
+        """Return whether the send's transaction is still open."""
+        return self._in_transaction() and self.read([self]) == [CommitStatus.OPEN]
+
+    def read_row(self, reader: Callable[[], sqlite3.Connection]) -> CommitStatus:
         """Look for this send's marker row, and return the status of the send's transaction.
 
         The sender's connection is asked first, because no other connection sees an uncommitted row
-        or a database in memory.
+        or a database in memory. `reader` returns another connection to the file.
         """
         try:
             if not self._is_in(self.connection):
@@ -156,14 +164,16 @@ class SqliteMark(SendMark):
                     "a message was sent in a SQLite database in memory whose connection is closed "
                     "or another thread's: keep it open, with check_same_thread=False"
                 ) from None
-            return CommitStatus.COMMITTED if self._is_in_file() else self._without_row()
+            if self._is_in(reader()):
+                return CommitStatus.COMMITTED
+            return CommitStatus.OPEN if self._in_transaction() else CommitStatus.ROLLED_BACK
         if not self.connection.in_transaction:
             return CommitStatus.COMMITTED
         # The row exists, and the connection has a transaction open. That may be the send's own
         # transaction, or a later one that began after the send was committed. To tell them apart,
-        # check whether a new connection to the file sees the row. For a database in memory, check
+        # check whether another connection to the file sees the row. For a database in memory, check
         # whether SQLAlchemy's transaction has ended.
-        is_committed = self._is_in_file() if self.file else self._has_transaction_ended()
+        is_committed = self._is_in(reader()) if self.file else self._has_transaction_ended()
         return CommitStatus.COMMITTED if is_committed else CommitStatus.OPEN
 
     def _has_transaction_ended(self) -> bool:
@@ -172,16 +182,11 @@ class SqliteMark(SendMark):
         transaction = self._transaction()
         return transaction is None or not transaction.is_active
 
-    def _without_row(self) -> CommitStatus:
+    def _in_transaction(self) -> bool:
         try:
-            is_open = self.connection.in_transaction
+            return bool(self.connection.in_transaction)
         except (sqlite3.ProgrammingError, ValueError):  # it is closed
-            is_open = False
-        return CommitStatus.OPEN if is_open else CommitStatus.ROLLED_BACK
-
-    def _is_in_file(self) -> bool:
-        with _connect(self.file) as connection:
-            return self._is_in(connection)
+            return False
 
     def _is_in(self, connection: Any) -> bool:
         table = self._table.name
