@@ -105,11 +105,13 @@ class ServiceTransaction:
         return is_second and failures.library(db) in ("psycopg", "asyncpg")
 
 
-def note_send(transaction: ServiceTransaction) -> None:
+def note_send(transaction: Callable[[], ServiceTransaction]) -> None:
     """Report a send to the handler's message, if a handler of the sending service is running in its
-    transaction. `transaction` is any `Service.transaction` of that service, and is not begun.
+    transaction. `transaction` is that service's method `transaction`.
     """
-    outer = transaction._outer()  # noqa: SLF001
+    if enclosing.present() is None:
+        return
+    outer = transaction()._outer()  # noqa: SLF001
     if outer is not None and outer.message is not None:
         outer.message.note_send()
 

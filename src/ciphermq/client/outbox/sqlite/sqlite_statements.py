@@ -94,9 +94,10 @@ def _bind_rows(statement: ArraySql, rows_together: int) -> Iterator[_Bound]:
 
 
 def _bind_values(statement: Sql) -> _Bound:
-    values = statement.values
-    with_lists = _ANY.sub(lambda found: _among(values[int(found[1]) - 1]), statement.text)
-    text, value_indexes = translate(with_lists)
+    text, values = statement.text, statement.values
+    if "= ANY" in text:
+        text = _ANY.sub(lambda found: _among(values[int(found[1]) - 1]), text)
+    text, value_indexes = translate(text)
     return text, [values[index] for index in value_indexes]
 
 

@@ -1,0 +1,32 @@
+"""Many sends in one SQLite transaction repeat no work, and rely on nothing that was rolled back."""
+
+from __future__ import annotations
+
+import sqlite3
+from contextlib import closing
+
+from ciphermq import Service
+from ciphermq.client.outbox import marks
+
+_COMPLETE_ROWS = """
+    SELECT receivers FROM ciphermq_outbox_waiting w
+    JOIN ciphermq_outbox_route r ON r.id = w.route JOIN ciphermq_outbox_key k ON k.id = w.data_key
+    JOIN ciphermq_outbox_source ON source = ? ORDER BY seq
+"""
+
+
+def test_a_send_stores_its_key_route_and_mark_again_after_a_rollback(broker, file):
+    service = Service("alice", database=file, identity=broker.identity("alice"))
+    with service.transaction() as db:
+        db.execute("SAVEPOINT attempt")
+        service.send(db, "undone", to="bob")
+        db.execute("ROLLBACK TO attempt")
+        for to in ("carol", "bob", "bob"):
+            service.send(db, "kept", to=to)
+        statements = []
+        db.set_trace_callback(statements.append)
+        service.send(db, "kept", to="carol")
+        assert [each.split()[0] for each in statements] == ["SELECT", "INSERT"]
+    with closing(sqlite3.connect(file)) as db:
+        rows = db.execute(_COMPLETE_ROWS, (marks.SERVICE,)).fetchall()
+    assert rows == [("carol",), ("bob",), ("bob",), ("carol",)]
