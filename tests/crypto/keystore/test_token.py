@@ -397,6 +397,46 @@ def test_a_tokens_refusal_is_raised_without_waiting(hsm: SoftHsm, faults: Faults
     assert opens(opener)
 
 
+@pytest.mark.parametrize("call", ["open", "derive_key"])
+@pytest.mark.parametrize(
+    "error", [exceptions.FunctionFailed(), exceptions.GeneralError()], ids=repr
+)
+def test_a_connected_token_that_fails_is_not_called_missing(
+    hsm: SoftHsm, faults: Faults, call: str, error: Exception
+) -> None:
+    opener = TokenOpener.make(hsm.token())
+    faults.always(call, error)
+    with pytest.raises(TokenAway, match=f"refuses: {library.format_module(error)}") as caught:
+        opens(TokenOpener(hsm.token(), opener.object_id, opener.public_key))
+    assert "missing" not in str(caught.value)
+    faults.mend()
+    assert opens(opener)
+
+
+def refuse_sessions(faults: Faults, error: Exception, *, rw: bool) -> None:
+    def refuse() -> None:
+        if faults.arguments.get("rw", False) == rw:
+            raise error
+
+    faults.always("open", refuse)
+
+
+def test_a_token_without_read_only_sessions_works(hsm: SoftHsm, faults: Faults) -> None:
+    """AWS CloudHSM's Client SDK 5 is such a token."""
+    refuse_sessions(faults, exceptions.FunctionFailed(), rw=False)
+    opener = TokenOpener.make(hsm.token())
+    assert opens(TokenOpener(hsm.token(), opener.object_id, opener.public_key))
+    assert Token(hsm.address, None).public_ids() == {opener.object_id}
+
+
+def test_a_token_that_hides_its_write_protection_works(hsm: SoftHsm, faults: Faults) -> None:
+    hsm.make_ec("0a")
+    refuse_sessions(faults, exceptions.TokenWriteProtected(), rw=True)
+    assert opens(TokenOpener.find(hsm.token(), b"\x0a"))
+    with pytest.raises(TokenError, match="write-protected"):
+        hsm.token().destroy(b"\x0a")
+
+
 # --- slow ----------------------------------------------------------------------------------------
 
 

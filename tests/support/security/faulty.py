@@ -24,6 +24,8 @@ class Faults:
 
     def __init__(self) -> None:
         self.calls: Counter[str] = Counter()
+        self.arguments: dict[str, Any] = {}
+        """The keyword arguments of the call that is about to be made."""
         self._plans: dict[str, list[Callable[[], None]]] = {}
         self._always: dict[str, Callable[[], None]] = {}
 
@@ -67,6 +69,7 @@ class Layer:
 
     def _calling(self, name: str, real: Callable[..., Any]) -> Callable[..., Any]:
         def call(*values: Any, **named: Any) -> Any:
+            self._faults.arguments = named
             self._faults.reach(name)
             return self._wrapped(real(*values, **named))
 

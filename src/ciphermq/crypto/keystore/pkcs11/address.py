@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
-from typing import NamedTuple
+from typing import Final, NamedTuple
+
+_PIN_NAME: Final = " (UserPIN)"
+"""What OpenSC before 0.26 appends to the label of a SmartCard-HSM, such as a Nitrokey HSM."""
 
 
 class TokenAddress(NamedTuple):
@@ -18,7 +21,15 @@ class TokenAddress(NamedTuple):
             return False
         if self.serial and other.serial:
             return self.serial == other.serial
-        return self.label == other.label
+        return self.has_label(other.label)
+
+    def has_label(self, label: str) -> bool:
+        """Return whether `label` is the token's label under any version of OpenSC."""
+        return self.label.removesuffix(_PIN_NAME) == label.removesuffix(_PIN_NAME)
+
+    def has_name(self, name: str) -> bool:
+        """Return whether `name` is the token's label or its serial number."""
+        return self.has_label(name) or name == self.serial
 
     def __str__(self) -> str:
         named = f"token {self.label!r}" if self.label else f"token with serial {self.serial!r}"

@@ -3,7 +3,7 @@
 The types of python-pkcs11 stay in this package. Its errors become::
 
     the device or its session is gone           `Stale`: open another session, once
-    the device is not there                     `TokenAway`: it may come back
+    the device is not there, or keeps failing   `TokenAway`: it may come back
     the PIN is wrong, expired, locked           `PinError`: never tried again
     everything else                             `TokenError`, with the module's error name
 """
@@ -114,6 +114,10 @@ class Stale(Exception):
     """
 
 
+class Refusal(Stale):
+    """A call has failed with one of the errors of a missing token, but the token is connected."""
+
+
 def load(path: str) -> Any:
     """Load the module at `path` and initialise it for this process.
 
@@ -125,8 +129,8 @@ def load(path: str) -> Any:
     """
     if not is_file(Path(path)):
         raise TokenError(
-            f"there is no PKCS#11 module at {path}: install it (Debian: opensc-pkcs11 for smart "
-            "cards, softhsm2 for SoftHSM), or name another"
+            f"there is no PKCS#11 module at {path}: install it (Debian: opensc and pcscd for "
+            "smart cards, softhsm2 for SoftHSM), or name another"
         )
     own = _own_instance(path)
     # `own` is our separate instance of the module, loaded from an in-memory copy of its file. Some
@@ -295,6 +299,25 @@ def _pin_sentence(what: str, error: Exception) -> str:
 def away(what: str, note: str = "Programs that wait for it then go on") -> TokenAway:
     """Return the error for a missing token. `what` names the token in the message."""
     return TokenAway(f"{what} is missing: connect it. {note}")
+
+
+def unavailable(what: str, stale: Stale) -> TokenAway:
+    """Return the error for a token that is missing, or that refuses although it is connected.
+
+    A refusal may end too, for example when an HSM on the network is overloaded. So callers wait in
+    both cases. `what` names the token in the message.
+    """
+    if isinstance(stale, Refusal):
+        return TokenAway(f"{stale}. The token is connected: check it with its maker's tool")
+    return away(f"{what} ({stale})")
+
+
+def refusal(what: str, stale: Stale) -> Refusal:
+    """Return the error for `stale`, raised by `explained`, if the token `what` is connected."""
+    cause = stale.__cause__ if isinstance(stale.__cause__, Exception) else stale
+    if isinstance(cause, exceptions.DeviceMemory):
+        return Refusal(f"{what} refuses: its memory is full, so delete keys that are not needed")
+    return Refusal(f"{what} refuses: {format_module(cause)}")
 
 
 def format_module(error: Exception) -> str:

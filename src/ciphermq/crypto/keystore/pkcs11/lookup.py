@@ -12,6 +12,9 @@ login:
   It is then accepted if it has the known serial number. If no serial number is known, the token is
   accepted only if it shows no public keys at all.
 
+A label can change, with a new version of the module or by the maker's tool. So a token with another
+label is also the right one, if it has the known serial number and shows an expected key.
+
 If a certificate on the token has an expected key, that also proves that it is the right token. But
 a certificate with another key proves nothing, because it may be left over from an earlier key.
 """
@@ -152,23 +155,32 @@ def find_token(
     """
 
     def is_named(each: TokenAddress) -> bool:
-        return each.label == address.label if address.label else each.serial == address.serial
+        return each.has_label(address.label) if address.label else each.serial == address.serial
+
+    def has_serial(each: TokenAddress) -> bool:
+        return bool(serial) and each.serial == serial
 
     def named_among(found: list[Found]) -> list[Found]:
         return [each for each in found if is_named(each.address)]
 
+    def eligible(found: list[Found]) -> list[Found]:
+        own = _eligible_for_pin(named_among(found), serial)
+        # A card with several PINs appears as several tokens with one serial number. So the label
+        # decides whenever one of these tokens has it.
+        if any(has_serial(each.address) for each in own):
+            return own
+        proved = [each for each in found if each.shows is _Shows.THE_KEY]
+        return [each for each in proved if has_serial(each.address)] or own
+
     try:
-        found = _search(
-            owner, is_named, expected, lambda some: _eligible_for_pin(named_among(some), serial)
-        )
+        found = _search(owner, lambda each: is_named(each) or has_serial(each), expected, eligible)
     except Stale as stale:
-        raise library.away(str(address)) from stale
-    named = named_among(found)
-    own = _eligible_for_pin(named, serial)
+        raise library.unavailable(str(address), stale) from stale
+    own = eligible(found)
     if len(own) > 1:
         raise TokenError(f"{_several(own)}: choose one by its serial number")
     if not own:
-        raise _no_match_error(named, str(address), expected, serial)
+        raise _no_match_error(named_among(found), str(address), expected, serial)
     return own[0]
 
 
@@ -218,7 +230,7 @@ def find_address(module: str | None, name: str | None) -> TokenAddress:
     is installed.
     """
     found = _only(_named(module, name, ()))
-    by_label = found.label and name in {None, found.label}
+    by_label = found.label and (name is None or found.has_label(name))
     return found._replace(serial="") if by_label else found._replace(label="")
 
 
@@ -234,16 +246,16 @@ def find_for(
     """
     if key is None:
         return find_address(module, name or recorded.serial or recorded.label or None)
-    if name not in {None, recorded.label}:
+    if name is not None and not recorded.has_label(name):
         named = _named(module, name, [key])
         return _only([each for each in named if each.shows is _Shows.THE_KEY][:1] or named)
 
     def is_named(each: TokenAddress) -> bool:
-        return name in {None, each.label}
+        return name is None or each.has_label(name) or each.serial == recorded.serial
 
     def is_recorded(each: Found) -> bool:
         if recorded.label:
-            return each.address.label == recorded.label
+            return each.address.has_label(recorded.label)
         return each.address.serial == recorded.serial
 
     found, faults = _search_modules(module, is_named, [key])
@@ -262,7 +274,7 @@ def _named(module: str | None, name: str | None, expected: Collection[ExpectedKe
     """
 
     def is_named(each: TokenAddress) -> bool:
-        return name in {None, each.label, each.serial}
+        return name is None or each.has_name(name)
 
     found, faults = _search_modules(module, is_named, expected)
     if named := [each for each in found if is_named(each.address)]:
@@ -271,10 +283,13 @@ def _named(module: str | None, name: str | None, expected: Collection[ExpectedKe
     raise _missing(wanted, found, faults)
 
 
-def _missing(sentence: str, found: Sequence[Found], faults: Sequence[str]) -> TokenAway:
+def _missing(sentence: str, found: Sequence[Found], faults: Sequence[Exception]) -> TokenAway:
+    for fault in faults:
+        if isinstance(fault, library.Refusal):
+            return library.unavailable(sentence, fault)
     others = ", ".join(repr(each.address.label) for each in found)
     notes = [f"connected tokens: {others}"] if others else []
-    return TokenAway("; ".join([f"{sentence}: connect it", *notes, *faults]))
+    return TokenAway("; ".join([f"{sentence}: connect it", *notes, *map(str, faults)]))
 
 
 def _only(found: Sequence[Found]) -> TokenAddress:
@@ -295,7 +310,7 @@ def _search_modules(
     module: str | None,
     named: Callable[[TokenAddress], bool],
     expected: Collection[ExpectedKey],
-) -> tuple[list[Found], list[str]]:
+) -> tuple[list[Found], list[Exception]]:
     """Return the tokens of `module`, or of all installed modules if `module` is None.
 
     Also return the reasons why any modules could not be read, for use in an error message. A
@@ -308,7 +323,7 @@ def _search_modules(
     if not paths:
         raise UsageError(
             "no PKCS#11 module is installed where they usually are: install one (Debian: "
-            "opensc-pkcs11 for smart cards, softhsm2), or name it with --module, or "
+            "opensc and pcscd for smart cards, softhsm2), or name it with --module, or "
             "module= in Python"
         )
     found: list[Found] = []
@@ -320,13 +335,13 @@ def _search_modules(
             faults.append(error)
     if sum(isinstance(each, TokenError) for each in faults) == len(paths):
         raise faults[0]
-    notes = [str(each) for each in faults]
     if not found and any(map(_has_blank_token, paths)):
-        notes.append(
+        blank = TokenAway(
             "a token is not initialised: to use that one, initialise it with its maker's tool "
             "(SoftHSM: softhsm2-util --init-token --free --label LABEL)"
         )
-    return found, notes
+        faults.append(blank)
+    return found, faults
 
 
 def _has_blank_token(path: str) -> bool:

@@ -37,7 +37,7 @@ refuse_on_windows("a hardware token")
 
 import pkcs11
 from pkcs11 import Attribute, KeyType, Mechanism, ObjectClass, TokenFlag
-from pkcs11.exceptions import PKCS11Error
+from pkcs11.exceptions import PKCS11Error, TokenWriteProtected
 
 TOKEN_TIMEOUT: Final = 30.0
 """The timeout of one operation on a token, including the wait for operations queued before it. An
@@ -126,11 +126,12 @@ class ModuleThread:
     def reinitialise(self) -> None:
         """Finalise the module, so that its next use initialises it again. This ends every session.
 
-        Some modules notice a reconnected token only when they are initialised. Call in the module's
-        thread only.
+        Some modules notice a reconnected token only when they are initialised, and OpenSC reads a
+        card's keys only then. Call in the module's thread only.
         """
         self.sessions.clear()
-        library.finalise(self.module())
+        if self.is_initialised:
+            library.finalise(self._module)
 
     def count(self, what: str) -> None:
         """Count a call to a token."""
@@ -318,11 +319,11 @@ class TokenSession:
         try:
             with self.calling("find"):
                 list(self._session.get_objects({Attribute.CLASS: ObjectClass.PRIVATE_KEY}))
-                # Some modules still list the objects of an unplugged token. So also ask the slot
-                # whether the token is there.
-                return TokenFlag.TOKEN_INITIALIZED in self._token.slot.get_token().flags
         except (Stale, TokenError):
             return False
+        # Some modules still list the objects of an unplugged token. So also ask the slot whether
+        # the token is there.
+        return _is_connected(self._owner, self._token)
 
     def _name(self, key_id: bytes) -> str:
         return f"the key {key_id.hex()} on {self.address}"
@@ -348,7 +349,7 @@ class TokenSession:
             f"{', '.join(others) or 'none at all'}"
         )
 
-    # --- changes: each in a read-write session of its own ----------------------------------------
+    # --- changes --------------------------------------------------------------------------------
 
     def make_p256(self, key_id: bytes, label: str, *, may: Sequence[str]) -> None:
         """Generate a P-256 key pair on the token. The private key can't be exported."""
@@ -441,14 +442,10 @@ class TokenSession:
         self.pin = new
 
     def _write(self, change: Callable[[Any], None]) -> None:
+        if not self._session.rw:
+            raise TokenError(f"{self.address} refuses the change, because it is write-protected")
         with self.calling("write"):
-            # Changes need a read-write session. It needs no PIN, because our existing login applies
-            # to all of the process's sessions on the token.
-            session = self._token.open(rw=True, attribute_mapper=objects.mapper())
-            try:
-                change(session)
-            finally:
-                session.close()
+            change(self._session)
 
     def close(self) -> None:
         """Close the session, and ignore any error."""
@@ -467,12 +464,34 @@ def open_session(
 
     Raises `Stale`, `PinError` or `TokenError`.
     """
-    with explained(str(address)):
-        owner.count("open" if pin is None else "login")
-        session = token.open(
-            user_pin=pin.reveal() if pin is not None else None, attribute_mapper=objects.mapper()
-        )
+    owner.count("open" if pin is None else "login")
+    try:
+        with explained(str(address)):
+            session = _open(token, pin)
+    except Stale as stale:
+        if _is_connected(owner, token):
+            raise library.refusal(str(address), stale) from stale
+        raise
     return TokenSession(address, token, session, owner, pin)
+
+
+@holds_secrets
+def _open(token: Any, pin: Pin | None) -> Any:
+    """Open a read-write session if the token allows one, because AWS CloudHSM has no other kind."""
+    user_pin = pin.reveal() if pin is not None else None
+    if TokenFlag.WRITE_PROTECTED not in token.flags:
+        # Not every write-protected token has that flag. Its refusal comes before the PIN is sent.
+        with suppress(TokenWriteProtected):
+            return token.open(rw=True, user_pin=user_pin, attribute_mapper=objects.mapper())
+    return token.open(rw=False, user_pin=user_pin, attribute_mapper=objects.mapper())
+
+
+def _is_connected(owner: ModuleThread, token: Any) -> bool:
+    with suppress(PKCS11Error):
+        # OpenSC describes a token from its memory. It looks at the reader when slots are listed.
+        owner.module().get_slots(token_present=True)
+        return TokenFlag.TOKEN_INITIALIZED in token.slot.get_token().flags
+    return False
 
 
 def tokens(owner: ModuleThread, *, initialised: bool = True) -> list[Any]:

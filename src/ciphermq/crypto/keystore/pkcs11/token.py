@@ -7,6 +7,10 @@ A session stops working when the token is unplugged and reconnected, or when ano
 it. Such a session is replaced once, silently. If the new session fails too, `TokenAway` is raised,
 and the caller may try again later.
 
+OpenSC reads a card's label and keys only once. It misses the keys that another process makes or
+deletes, and can miss that the card was wiped or swapped. So the module is reinitialised before a
+key is reported as missing, before each change, and before a PIN goes to a token that may be new.
+
 A login applies to all sessions of a process, and a token that is already logged in does not check a
 PIN. A wrong PIN could therefore go unnoticed. So each `Token` object logs out and in again at its
 first use, and only shares a session that was opened with the same PIN.
@@ -16,7 +20,7 @@ from __future__ import annotations
 
 import secrets
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, nullcontext
+from contextlib import contextmanager, nullcontext, suppress
 from typing import Final, TypeVar
 
 from ciphermq._common.local_variables import holds_secrets
@@ -35,7 +39,14 @@ from ciphermq.crypto.keystore.pkcs11.session import (
     open_session,
     thread_of,
 )
-from ciphermq.errors import PinError, TokenError, UsageError, WrapRefused
+from ciphermq.errors import (
+    PinError,
+    TokenAway,
+    TokenError,
+    TokenKeyUnclear,
+    UsageError,
+    WrapRefused,
+)
 
 TOKEN_KEY_TIMEOUT: Final = 600.0
 """The timeout for generating a key on a token. An RSA key takes minutes on a smart card."""
@@ -239,13 +250,13 @@ class Token:
 
     def destroy(self, key_id: bytes) -> None:
         """Permanently delete the key with this id from the token."""
-        self._do(lambda session: session.destroy(key_id))
+        self._change(lambda session: session.destroy(key_id), self._timeout)
 
     def change_pin(self, new: Pin) -> None:
         old = self._pin
         if old is None:
             raise UsageError("a change of the PIN needs the old PIN")
-        self._do(lambda session: session.change_pin(old, new))
+        self._change(lambda session: session.change_pin(old, new), self._timeout)
         self._pin = new
 
     def _make(self, key_id: bytes | None, make: Callable[[TokenSession, bytes], None]) -> bytes:
@@ -259,49 +270,64 @@ class Token:
             make(session, new)
             return new
 
-        return self._do(work, timeout=TOKEN_KEY_TIMEOUT)
+        return self._change(work, TOKEN_KEY_TIMEOUT)
 
     # --- sessions -------------------------------------------------------------------------------
 
-    def _do(self, work: Callable[[TokenSession], T], *, timeout: float | None = None) -> T:
-        owner = thread_of(self.address.module)
-        limit = self._timeout if timeout is None else timeout
-        return owner.do(lambda at: self._in_session(at, work), timeout=limit)
+    def _do(self, work: Callable[[TokenSession], T]) -> T:
+        """Run `work`, which leaves the token as it is, and so may be repeated."""
 
-    def _in_session(self, owner: ModuleThread, work: Callable[[TokenSession], T]) -> T:
-        """Run `work` in a session. Called in the module's thread."""
-        has_pin = self._pin is not None
-        session = (
-            None
-            if self._session_address is None
-            else owner.sessions.get((self._session_address, has_pin))
-        )
-        if session is not None and session.pin == self._pin:
+        def job(owner: ModuleThread) -> T:
+            if self._session_address is not None:
+                with suppress(Stale, TokenKeyUnclear):
+                    return work(self._current_session(owner, self._session_address))
+            # This is the first use, or a key is missing, or the session no longer works. The token
+            # may have been unplugged, or unplugged and reconnected. Only a new session shows which.
+            session = self._fresh_session(owner)
             try:
-                result: T = work(session)
-            except Stale:
-                # The cached session no longer works. The token may have been unplugged, or
-                # unplugged and reconnected. Only opening a new session shows which.
-                del owner.sessions[session.address, has_pin]
-                session.close()
-            else:
-                return result
-        session = self._open(owner)
-        try:
-            return work(session)
-        except Stale as stale:
-            del owner.sessions[session.address, has_pin]
-            wants_pin = library.misses_login(stale) and session.answers()
-            session.close()
-            if wants_pin:
-                # The token says that nobody is logged in, although the login has just succeeded.
-                # Waiting would not help, so don't raise `TokenAway`, after which callers retry.
-                raise TokenError(
-                    f"{self.address} reports that no user is logged in, right after it accepted "
-                    "the PIN: the key needs the PIN for each use, and the token accepts none for "
-                    "this one. Use a key without CKA_ALWAYS_AUTHENTICATE"
-                ) from stale
-            raise library.away(f"{self.address} ({stale})") from stale
+                return work(session)
+            except Stale as stale:
+                raise self._explain(stale, session) from stale
+
+        return thread_of(self.address.module).do(job, timeout=self._timeout)
+
+    def _change(self, work: Callable[[TokenSession], T], timeout: float) -> T:
+        """Run `work` once, on the token's current keys. A refusal raises `TokenError`."""
+
+        def job(owner: ModuleThread) -> T:
+            session = self._fresh_session(owner)
+            try:
+                return work(session)
+            except Stale as stale:
+                if session.answers():
+                    raise TokenError(str(library.refusal(str(self), stale))) from stale
+                raise library.unavailable(str(self), stale) from stale
+
+        return thread_of(self.address.module).do(job, timeout=timeout)
+
+    def _current_session(self, owner: ModuleThread, address: TokenAddress) -> TokenSession:
+        """Return the open session, or a new one if another `Token` object has ended it."""
+        session = owner.sessions.get((address, self._pin is not None))
+        return session if session is not None and session.pin == self._pin else self._open(owner)
+
+    def _fresh_session(self, owner: ModuleThread) -> TokenSession:
+        """Return a new session, after the module has read its tokens again."""
+        owner.reinitialise()
+        return self._open(owner)
+
+    def _explain(self, stale: Stale, session: TokenSession) -> TokenAway | TokenError:
+        """Return the error for a call that has failed in a new session."""
+        if not session.answers():
+            return library.unavailable(str(self), stale)
+        if library.misses_login(stale):
+            # The token says that nobody is logged in, although the login has just succeeded.
+            # Waiting would not help, so don't return `TokenAway`, after which callers retry.
+            return TokenError(
+                f"{self.address} reports that no user is logged in, right after it accepted "
+                "the PIN: the key needs the PIN for each use, and the token accepts none for "
+                "this one. Use a key without CKA_ALWAYS_AUTHENTICATE"
+            )
+        return library.unavailable(str(self), library.refusal(str(self), stale))
 
     def _open(self, owner: ModuleThread) -> TokenSession:
         try:
@@ -315,7 +341,7 @@ class Token:
             owner.reinitialise()
             return self._replace_session(owner)
         except Stale as stale:
-            raise library.away(f"{self.address} ({stale})") from stale
+            raise library.unavailable(str(self), stale) from stale
 
     def _replace_session(self, owner: ModuleThread) -> TokenSession:
         found = lookup.find_token(owner, self.address, self._expected, self._serial)
