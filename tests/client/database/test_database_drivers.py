@@ -267,3 +267,11 @@ def test_each_timeout_that_the_driver_knows_is_temporary() -> None:
     assert timeouts.keys() >= {"25P03", "25P04", "57P05"}
     for error in timeouts.values():
         assert failures.is_lost(error), error.sqlstate  # which implies that it is temporary
+
+
+def test_each_io_error_is_temporary_except_a_name_that_is_too_long() -> None:
+    """These are all codes of the class 58 in PostgreSQL 18."""
+    for state in ("58000", "58030", "58P01", "58P02", "58P03"):
+        error = psycopg.OperationalError()
+        error.sqlstate = state
+        assert failures.is_temporary(error) == (state != "58P03"), state

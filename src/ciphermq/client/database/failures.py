@@ -19,9 +19,10 @@ _LOST: Final = ("08", "25P03", "25P04", "57P")
 connection, a transaction's timeouts, and a shutdown.
 """
 
-_TEMPORARY: Final = (*_LOST, "25006", "40", "53", "55P03", "57", "58")
+_TEMPORARY: Final = (*_LOST, "25006", "40", "53", "55P03", "57", "580", "58P01", "58P02")
 """The SQLSTATE prefixes of all temporary errors, as of PostgreSQL 18. The others are for a standby,
-a conflict, a lack of resources, a lock's or a statement's timeout, and an I/O error.
+a conflict, a lack of resources, a lock's or a statement's timeout, and an I/O error. Of the I/O
+errors, only 58P03 is permanent: a file's name is too long.
 """
 
 APPLICATION: Final = "the application's database"
