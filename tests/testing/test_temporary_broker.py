@@ -8,6 +8,7 @@ import logging
 import socket
 import tempfile
 import threading
+import time
 import weakref
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -16,6 +17,7 @@ from typing import Any
 import pytest
 
 import ciphermq
+from ciphermq._common.process.threads import in_thread
 from ciphermq.errors import (
     AccessRefused,
     ConfigError,
@@ -110,6 +112,23 @@ def test_nothing_is_left_behind(temporary: Path) -> None:
     assert loop_threads() <= threads
     with pytest.raises(ConnectionRefusedError):
         socket.create_connection(("127.0.0.1", port))
+
+
+def test_a_cancelled_jobs_thread_ends_before_the_files_are_deleted(temporary: Path) -> None:
+    begun, ended = threading.Event(), threading.Event()
+
+    def write_slowly(identity: Path) -> None:
+        begun.set()
+        time.sleep(0.3)
+        (identity / "late").mkdir(parents=True)
+        ended.set()
+
+    with TemporaryBroker() as broker:
+        client = broker.connect_sync("bob")
+        client._loop.start(in_thread(write_slowly, broker.identity("bob")))
+        assert begun.wait(60)
+    assert ended.wait(60)
+    assert list(temporary.iterdir()) == []
 
 
 def test_a_dropped_client_is_closed_before_its_files_are_deleted() -> None:

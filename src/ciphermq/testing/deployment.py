@@ -11,8 +11,9 @@ from pydantic import ValidationError
 from pydantic_settings import BaseSettings, PydanticBaseSettingsSource
 
 from ciphermq import deployment
-from ciphermq._common import system
+from ciphermq._common import clock, system
 from ciphermq._common.clock import now_ms
+from ciphermq._common.process import threads
 from ciphermq._common.shielding import shield
 from ciphermq.client.connecting import connect
 from ciphermq.client.identity import enrol
@@ -38,6 +39,9 @@ _MAX_CONNECTIONS: Final = 512
 It fits into the usual limit of 1,024 open files. With more connections, the server would raise that
 limit for the whole process.
 """
+
+_THREAD_TIMEOUT: Final = 5.0
+"""Seconds to wait for the shared thread pool, which may also be working for other clients."""
 
 
 class _SettingsWithoutEnvironment(ServerSettings):
@@ -65,6 +69,7 @@ class InProcessDeployment:
         with ExitStack() as stack:
             stack.enter_context(real_clock.in_use())
             directory = stack.enter_context(system.temporary_directory("ciphermq-test-"))
+            stack.callback(_wait_for_threads)
             # The port stays reserved while the server is stopped, so a restart can use it again.
             ports = PortPool()
             stack.callback(ports.close)
@@ -143,6 +148,15 @@ class InProcessDeployment:
         if self._server is not None:
             for connection in self._server.acceptor.established:
                 connection.abort(ConnectionLost("the test dropped the connection"))
+
+
+def _wait_for_threads() -> None:
+    """Wait for the work that closed clients have left in the shared thread pool.
+
+    A client that is closed early cancels its maintenance jobs, but a job's thread can't be
+    interrupted. That thread could hold or create an identity's files while they are deleted.
+    """
+    threads.shared.wait(clock.source.monotonic() + _THREAD_TIMEOUT)
 
 
 def _reset_outboxes() -> None:
