@@ -78,6 +78,7 @@ SHORT = (
     "tests/service/orm/test_service_alembic.py::test_autogenerate_leaves_our_tables_in_another_schema",
     "tests/service/runner/test_service_error_tracker.py::test_no_integration_uploads_a_payload[plain]",
     "tests/client/database/test_database_drivers.py",
+    "tests/project/test_private_names.py",
     "tests/project/test_versions.py",
     # Forked commands and virtual time use private parts of `subprocess` and `asyncio`.
     "tests/project/test_suite.py::test_a_forked_command_behaves_like_a_started_one",
@@ -95,7 +96,7 @@ class ReleaseRun(NamedTuple):
     """PostgreSQL's version, or None for the installed one."""
     soak: bool = False
     newest_packages: bool = False
-    """Whether Typer and `cryptography` have the versions that a new installation gets."""
+    """Whether Django, Typer and `cryptography` have the versions that a new installation gets."""
     words: tuple[str, ...] = ()
 
 
@@ -108,7 +109,7 @@ RELEASE_RUNS = {
         ReleaseRun(
             f"3.{NEWEST}",
             newest_packages=True,
-            words=("-o", "testpaths=tests/cli tests/crypto"),
+            words=("-o", "testpaths=tests/cli tests/crypto tests/django"),
         ),
     ],
     "oldest": [ReleaseRun(f"3.{OLDEST}", lowest=True, postgres=POSTGRES[0])],

@@ -42,7 +42,7 @@ def test_a_lock_has_what_pyproject_asks_for(lock: str) -> None:
 
 
 @pytest.mark.extended
-# The lock `newest` only replaces two packages of the others, so it is not complete. pip checks
+# The lock `newest` only replaces a few packages of the others, so it is not complete. pip checks
 # the lock `windows` when `make test-windows` installs it.
 @pytest.mark.parametrize(
     "lock", sorted({path.stem for path in versions.LOCKS.glob("*.txt")} - {"newest", "windows"})
@@ -73,6 +73,13 @@ def test_a_lock_is_complete_and_accepted_on_every_python(lock: str) -> None:
 
 def test_versions_are_chosen_for_the_lowest_python() -> None:
     assert f"--python-version {LOWEST_PYTHON} " in (versions.ROOT / "Makefile").read_text()
+
+
+def test_the_newest_django_is_locked_for_the_pythons_that_it_supports() -> None:
+    """The other locks must work on Python 3.11, and so can't have Django 6."""
+    assert locked("newest")["django"].major >= 6
+    lock = (versions.LOCKS / "newest.txt").read_text()
+    assert re.search(r"^django==\S+ ; python_full_version >= ", lock, re.MULTILINE)
 
 
 def test_each_upper_bound_has_a_reason() -> None:
