@@ -143,14 +143,30 @@ def test_a_directory_that_explorer_has_marked_counts_as_writable(tmp_path: Path)
     assert system.mode_of(tmp_path, marked) & stat.S_IWUSR
 
 
-def test_a_users_identities_are_in_the_local_application_data(
+def test_a_users_identities_are_in_the_profile_and_earlier_ones_are_found(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.delenv("XDG_CONFIG_HOME", raising=False)
-    monkeypatch.setenv("LOCALAPPDATA", str(tmp_path))
-    assert lookup.user_directory() == tmp_path / "ciphermq" / "identities"
-    monkeypatch.delenv("LOCALAPPDATA")
-    assert lookup.user_directory().is_relative_to(acls.own_profile() / "AppData" / "Local")
+    monkeypatch.setenv("USERPROFILE", str(tmp_path))
+    monkeypatch.setenv("LOCALAPPDATA", str(tmp_path / "local"))
+    assert lookup.user_directory() == tmp_path / ".config" / "ciphermq" / "identities"
+    (stored := tmp_path / "local" / "ciphermq" / "identities" / "bob").mkdir(parents=True)
+    (stored / "identity.toml").touch()
+    assert lookup.find("bob", tmp_path / "deployment") == stored
+    monkeypatch.delenv("USERPROFILE")
+    assert lookup.user_directory().is_relative_to(acls.own_profile() / ".config")
+
+
+def test_state_is_in_the_profile_unless_only_earlier_state_exists(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("USERPROFILE", str(tmp_path))
+    monkeypatch.setenv("LOCALAPPDATA", str(tmp_path / "local"))
+    current, former = tmp_path / ".local" / "state", tmp_path / "local" / "ciphermq" / "state"
+    assert system.state_home() == current
+    for home in (former, current):
+        (home / "ciphermq").mkdir(parents=True)
+        assert system.state_home() == home
 
 
 def test_powershell_reads_each_suggested_word_as_it_was_given() -> None:

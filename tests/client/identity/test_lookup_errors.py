@@ -101,3 +101,20 @@ def test_a_closed_home_directory_hides_no_identity_elsewhere(
         typed = SimpleNamespace(params={})
         assert (complete_identities(typed, "cl"), complete_groups(typed, "")) == (["clinic"], [])
         assert not caplog.records
+
+
+def test_identities_in_an_earlier_releases_directory_are_found_last(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.delenv("XDG_CONFIG_HOME", raising=False)
+    monkeypatch.setattr(lookup.system, "config_homes", lambda: [tmp_path / "new", tmp_path / "old"])
+    home = tmp_path / "deployment"
+
+    def store(base: str, name: str) -> Path:
+        (path := tmp_path / base / "ciphermq" / "identities" / name).mkdir(parents=True)
+        (path / "identity.toml").touch()
+        return path
+
+    stored = store("old", "bob")
+    assert lookup.find("bob", home) == lookup.find(None, home) == stored
+    assert store("new", "bob") == lookup.find("bob", home) == lookup.user_directory() / "bob"

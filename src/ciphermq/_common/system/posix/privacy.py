@@ -6,7 +6,7 @@ import os
 from pathlib import Path
 
 __all__ = [
-    "config_home", "is_root", "make_directory", "make_log_private", "make_private", "mode_of",
+    "config_homes", "is_root", "make_directory", "make_log_private", "make_private", "mode_of",
     "privacy_command", "set_group", "set_mode", "set_owner", "state_home", "user_id",
 ]  # fmt: skip
 
@@ -21,9 +21,12 @@ def is_root() -> bool:
     return os.geteuid() == 0
 
 
-def config_home() -> Path:
-    """Return the user's directory for the settings of all programs, if XDG_CONFIG_HOME is unset."""
-    return Path.home() / ".config"
+def config_homes() -> list[Path]:
+    """Return the user's directories for the settings of all programs, if XDG_CONFIG_HOME is unset.
+
+    New files go into the first directory. Any others may hold files from earlier releases.
+    """
+    return [Path.home() / ".config"]
 
 
 def state_home() -> Path:

@@ -14,7 +14,7 @@ from ciphermq._common.system.windows import acls, api, files, obstacles, termina
 assert sys.platform == "win32"  # noqa: S101
 
 __all__ = [
-    "config_home", "is_root", "make_directory", "make_log_private", "make_private", "mode_of",
+    "config_homes", "is_root", "make_directory", "make_log_private", "make_private", "mode_of",
     "privacy_command", "set_group", "set_mode", "set_owner", "state_home", "user_id",
 ]  # fmt: skip
 
@@ -31,14 +31,31 @@ def is_root() -> bool:
     return False
 
 
-def config_home() -> Path:
-    """Return %LOCALAPPDATA%. Unlike %APPDATA%, it is not copied to a domain's server."""
-    return Path(os.environ.get("LOCALAPPDATA") or acls.own_profile() / "AppData" / "Local")
+def config_homes() -> list[Path]:
+    """Return ``.config`` in the user's profile, and %LOCALAPPDATA%, where 2.2.0 kept identities.
+
+    The Microsoft Store's Python redirects new files below %LOCALAPPDATA% to a folder of its own.
+    No other Python sees that folder, and uninstalling deletes it. So no new key may go there.
+    """
+    return [_profile() / ".config", _local_app_data()]
 
 
 def state_home() -> Path:
-    """Return a directory below %LOCALAPPDATA%, so that state and identities have separate paths."""
-    return config_home() / "ciphermq" / "state"
+    """Return a directory in the user's profile, unless only 2.2.0's directory has any state."""
+    current = _profile() / ".local" / "state"
+    former = _local_app_data() / "ciphermq" / "state"
+    for home in (current, former):
+        if os.path.isdir(home / "ciphermq"):  # noqa: PTH112 - this never raises
+            return home
+    return current
+
+
+def _profile() -> Path:
+    return Path(os.environ.get("USERPROFILE") or acls.own_profile())
+
+
+def _local_app_data() -> Path:
+    return Path(os.environ.get("LOCALAPPDATA") or acls.own_profile() / "AppData" / "Local")
 
 
 def make_directory(path: Path, mode: int, *, exist_ok: bool = False) -> None:
