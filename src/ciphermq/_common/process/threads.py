@@ -225,7 +225,7 @@ def in_background(function: Callable[P, object], /, *args: P.args, **kwargs: P.k
 
 
 _pools: WeakSet[Threads] = WeakSet()
-shared: Executor = Threads(_SHARED_THREADS, "ciphermq work")
+shared = Threads(_SHARED_THREADS, "ciphermq work")
 """The pool of `in_thread` and `in_background`."""
 
 
