@@ -78,6 +78,7 @@ SHORT = (
     "tests/service/orm/test_service_alembic.py::test_autogenerate_leaves_our_tables_in_another_schema",
     "tests/service/runner/test_service_error_tracker.py::test_no_integration_uploads_a_payload[plain]",
     "tests/client/database/test_database_drivers.py",
+    "tests/django/test_django_inline.py::test_a_projects_tests_pass[sqlite-runner.Own-2-spawn]",
     "tests/project/test_private_names.py",
     "tests/project/test_versions.py",
     # Forked commands and virtual time use private parts of `subprocess` and `asyncio`.

@@ -64,8 +64,9 @@ def test_flask_sqlalchemys_names() -> None:
 
 
 def test_kombus_attributes() -> None:
-    import kombu
     from kombu.asynchronous import Hub
+
+    import kombu
 
     with kombu.Connection("memory://") as connection:
         channel = connection.channel()

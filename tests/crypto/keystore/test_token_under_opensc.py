@@ -237,6 +237,9 @@ def test_a_card_that_fails_is_awaited_but_not_called_missing(opensc, card, instr
     assert opens(TokenOpener.find(token, b"\x10"))
 
 
+# OpenSC 0.27 ends a replugged card's sessions. If a search then fails, python-pkcs11 tries to end
+# that search in a finaliser, which fails too.
+@pytest.mark.filterwarnings("ignore:Exception ignored.*OperationContext")
 @pytest.mark.parametrize("call", ["decrypt", "check", "make"])
 def test_an_unplugged_card_is_missing_until_it_returns(opensc, card, call):
     token = token_of(opensc)
