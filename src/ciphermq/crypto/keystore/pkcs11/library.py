@@ -114,7 +114,7 @@ class Stale(Exception):
     """
 
 
-class Refusal(Stale):
+class TokenRefusal(Stale):
     """A call has failed with one of the errors of a missing token, but the token is connected."""
 
 
@@ -307,17 +307,17 @@ def unavailable(what: str, stale: Stale) -> TokenAway:
     A refusal may end too, for example when an HSM on the network is overloaded. So callers wait in
     both cases. `what` names the token in the message.
     """
-    if isinstance(stale, Refusal):
+    if isinstance(stale, TokenRefusal):
         return TokenAway(f"{stale}. The token is connected: check it with its maker's tool")
     return away(f"{what} ({stale})")
 
 
-def refusal(what: str, stale: Stale) -> Refusal:
+def refusal(what: str, stale: Stale) -> TokenRefusal:
     """Return the error for `stale`, raised by `explained`, if the token `what` is connected."""
     cause = stale.__cause__ if isinstance(stale.__cause__, Exception) else stale
     if isinstance(cause, exceptions.DeviceMemory):
-        return Refusal(f"{what} refuses: its memory is full, so delete keys that are not needed")
-    return Refusal(f"{what} refuses: {format_module(cause)}")
+        return TokenRefusal(f"{what} refuses: its memory is full, so delete unused keys")
+    return TokenRefusal(f"{what} refuses: {format_module(cause)}")
 
 
 def format_module(error: Exception) -> str:

@@ -285,7 +285,7 @@ def _named(module: str | None, name: str | None, expected: Collection[ExpectedKe
 
 def _missing(sentence: str, found: Sequence[Found], faults: Sequence[Exception]) -> TokenAway:
     for fault in faults:
-        if isinstance(fault, library.Refusal):
+        if isinstance(fault, library.TokenRefusal):
             return library.unavailable(sentence, fault)
     others = ", ".join(repr(each.address.label) for each in found)
     notes = [f"connected tokens: {others}"] if others else []
