@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import base64
 import binascii
+import hmac
 import secrets
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
@@ -54,10 +55,12 @@ def seal_message(
     key can't be used, `UsageError` for an invalid id or too long a text.
     """
     session_key = secrets.token_bytes(SESSION_KEY_SIZE)
+    # Two copies of a virtual machine can draw the same random bytes, so the nonce covers the text.
+    nonce = hmac.digest(secrets.token_bytes(32), text, "sha256")[:NONCE_SIZE]
     return assemble(
         text,
         session_key,
-        secrets.token_bytes(NONCE_SIZE),
+        nonce,
         custody.seal(dialect.seal, public_key, session_key),
         message_id=message_id,
         receiver=receiver,
