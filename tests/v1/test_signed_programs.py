@@ -8,7 +8,7 @@ import json
 import secrets
 import shutil
 import ssl
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any
@@ -26,6 +26,7 @@ from ciphermq.v1.programs import receiver, refused
 from ciphermq.v1.programs.key_files import ReceiverKeyFiles
 from ciphermq.v1.programs.peer import V1Peer
 from ciphermq.v1.programs.record import ReceivedFile
+from ciphermq.v1.programs.sender import V1Sender
 from ciphermq.v1.programs.sending.connection import SenderConnection
 from ciphermq.v1.programs.sending.outgoing import MessageMaker
 from ciphermq.v1.programs.sending.receiver_keys import ReceiverKeys
@@ -37,7 +38,7 @@ from ciphermq.v1.signing import records
 from ciphermq.v1.signing.sessions import SendingSession
 from ciphermq.v1.signing.text_ids import TextIds
 from support.waiting import until_async
-from v1.helpers.signing import signed_key, signer_of, stem_of, write_crl
+from v1.helpers.signing import certificate_of, signed_key, signer_of, stem_of, write_crl
 from v1.helpers.v1_certificates import make_certificates, renew
 from v1.helpers.v1_little_server import LittleServer
 
@@ -114,6 +115,17 @@ class Site(LittleServer):
     async def seal_once(self, **options: Any) -> dict[str, str]:
         async with self.sender(**options) as seal:
             return await seal()
+
+    async def send(self, lines: Iterator[bytes]) -> None:
+        """Run a whole sender, which gets all `lines` at once."""
+        route = {"queue_name": "q", "routing_key": "k", "one_x": {"separate_tag": False}}
+        file = SenderFile(**self.settings("alice"), receiver_client_ids=["bob"], **route)
+        files = ReceiverKeyFiles(self.directory, file.generation, accept_new=False)
+
+        async def texts() -> AsyncIterator[Iterator[bytes]]:
+            yield lines
+
+        await V1Sender(file, V1Peer.of(file), files, DIALECT, self.say).run(texts())
 
     # --- bob receives ---------------------------------------------------------------------------
 
@@ -302,6 +314,49 @@ async def test_a_session_lasts_until_it_is_old_or_the_certificate_is_renewed(
         assert chain == signer_of(site.certs, "alice").chain
         pass_days(1)
         assert (await seal())["enc_session_key"] != third["enc_session_key"]
+
+
+@pytest.mark.parametrize("revoked", ["alice", "bob"])
+async def test_a_portion_that_was_held_up_uses_no_certificate_that_is_revoked_since(
+    site: Site, pass_days: Callable[[int], None], revoked: str
+) -> None:
+    def say(event: str, _line: str, /, **_: Any) -> None:
+        if event == "encrypted" and not (site.certs / "crl.pem").exists():
+            write_crl(site.certs, 1, revoked)
+            renew(site.certs, "alice")
+            pass_days(1)
+
+    site.offer()
+    site.say = say
+    sending = site.send(b"%d" % number for number in range(30))
+    if revoked == "bob":
+        with pytest.raises(errors.KeyRecordRevoked):
+            await sending
+        assert len(site.stored) < 30
+    else:
+        await sending
+        assert len(site.stored) == 30
+        last = json.loads(site.queues["q"][site.stored[-1]])["signature"]
+        assert records.parse(records.SESSION, last).chain == signer_of(site.certs, "alice").chain
+
+
+async def test_a_program_stops_signing_while_its_peers_still_accept_the_certificate(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    credentials = V1Peer.of(SenderFile(**site.settings("alice"), routing_key="k")).credentials
+    end_ms = round(certificate_of(site.certs, "alice").not_valid_after_utc.timestamp() * 1000)
+    monkeypatch.setattr(clock, "now_ms", lambda: end_ms - 10_000)
+    credentials.signer()
+    monkeypatch.setattr(clock, "now_ms", lambda: end_ms + 10_000)
+    with pytest.raises(errors.CertificateError, match="can't sign"):
+        credentials.signer()
+
+
+def test_unsigned_texts_get_different_nonces_from_the_same_random_bytes(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(secrets, "token_bytes", bytes)
+    assert member(unsigned("one"), "nonce") != member(unsigned("two"), "nonce")
 
 
 # --- the server can't forge ---------------------------------------------------------------------

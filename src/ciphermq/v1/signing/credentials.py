@@ -15,7 +15,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
-from ciphermq._common import clock, textfile
+from ciphermq._common import clock, limits, textfile
 from ciphermq._common.local_variables import holds_secrets
 from ciphermq._common.presence import exists
 from ciphermq._common.telemetry import get_logger
@@ -79,10 +79,13 @@ class V1Credentials:
             self._verified.clear()
 
     def signer(self) -> FileSigner:
-        """Return the program's signer. Raises `IdentityError` if its peers would refuse it now."""
+        """Return the program's signer. Raises `IdentityError` if it has expired or is revoked."""
         signer, now_ms = self._signer.get(), clock.now_ms()
         try:
-            self._verifier.get().check_signer(signer.chain, now_ms, now_ms)
+            # A verifier accepts a certificate for a little while after its expiry. The caller signs
+            # later than now, so it needs that allowance as its margin.
+            for at_ms in (now_ms, now_ms + limits.CLOCK_SKEW * 1000):
+                self._verifier.get().check_signer(signer.chain, at_ms, now_ms)
         except BatchError as error:
             raise CertificateError(f"{self._tls.client_cert_path} can't sign: {error}") from error
         return signer
