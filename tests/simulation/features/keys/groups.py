@@ -70,7 +70,7 @@ class Groups(Feature):
         self._seen: dict[int, int] = {}
         """By a message's number, the newest record that its sender had seen."""
         self._published: list[GroupRecord] = []
-        """What the broker has received from the owner's first program, during its latest call."""
+        """The group's records that the owner's first program has sent during its latest call."""
         self._second = self.choices.choice((None, "process", "machine"))
         others = {"key-changes", "months", "restore", "revocation"} & {*world.plan.features}
         if self._second == "machine" and (others or world.plan.hostile):
@@ -147,7 +147,7 @@ class Groups(Feature):
                 self._removals.append(_Removal(member, record.version, slept=math.inf))
 
     def from_client(self, connection: TappedConnection, frame: Frame) -> Iterable[Frame]:
-        if isinstance(frame, KeyPut) and frame.group and connection.machine() == OWNER:
+        if isinstance(frame, KeyPut) and frame.group == GROUP and connection.machine() == OWNER:
             self._published.append(grouprecord.parse(frame.record).record)
         return (frame,)
 
