@@ -10,11 +10,12 @@ from __future__ import annotations
 import asyncio
 import shutil
 from collections.abc import Iterable, Iterator
+from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Final
 
 import ciphermq
-from ciphermq.errors import CipherMQError, UnknownReceiver, UsageError
+from ciphermq.errors import CipherMQError, UnknownReceiver, UsageError, WaitTimeout
 from ciphermq.protocol.grouprecord import GroupRecord
 from simulation.applications import Application, idle
 from simulation.features import Feature
@@ -159,8 +160,13 @@ class GroupCopies(Feature):
         """Each copy connects once more, and does all that it has left undone."""
         for name in (OWNER, _COPY):
             async with Application(self.world, name).connected() as client:
-                await client.groups.keep()
-                await self._renew(name, client)
+                # The copy's running program may hold the groups' lock until it gives up a stalled
+                # connection. A lock that stays held still fails the seed, by the operator's limit.
+                while True:
+                    with suppress(WaitTimeout):
+                        await client.groups.keep()
+                        await self._renew(name, client)
+                        break
                 await self._look(f"the last connection of {name}", client)
 
     def finish(self) -> None:
