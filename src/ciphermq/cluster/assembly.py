@@ -145,7 +145,7 @@ def cluster_options(section: EngineSection) -> ClusterOptions:
     with needing(RABBITMQ_ENGINE):
         from ciphermq.cluster.engine import ClusterOptions
     try:
-        tls = client_context(section.ca_cert_path) if section.tls else None
+        tls = client_context(section.ca_cert_path) if section.uses_tls else None
     except OSError as error:
         raise ConfigError(
             f"engine.ca_cert_path = {section.ca_cert_path}: can't be read: {error}"

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import ssl
 from pathlib import Path
 
 import aiormq
@@ -78,6 +79,7 @@ def test_a_server_on_rabbitmq_does_not_start_without_a_database(tmp_path: Path) 
     [
         ({"password": "wrong"}, "user.*password"),
         ({"vhost": "nowhere"}, "'nowhere'.*add_vhost"),
+        ({"tls": ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)}, "engine.tls = false"),
         pytest.param({"nodes": (("127.0.0.1", NOWHERE_PORT),)}, f"{NOWHERE}: .*refused", id="down"),
     ],
 )

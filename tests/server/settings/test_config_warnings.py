@@ -46,21 +46,23 @@ def node(host: str) -> str:
 def test_only_a_host_on_another_machine_needs_tls(tmp_path: Path, host: str) -> None:
     text = f'[database]\nhost = "{host}"\ntls = "prefer"\n'
     text += f'[engine]\nkind = "rabbitmq"\naddresses = ["{node(host)}"]'
-    settings = load(tmp_path, text)
+    assert load(tmp_path, text).engine.uses_tls == (host in REMOTE)
+    settings = load(tmp_path, f"{text}\ntls = false")
     found = [*rabbitmq_warnings(settings), *postgresql_warnings(settings, {})]
     assert [host in each for each in found] == ([True, True] if host in REMOTE else [])
 
 
 def test_each_remote_node_is_named(tmp_path: Path) -> None:
     text = f'{CLUSTER}addresses = ["localhost", "mq1", "mq2:5673"]\n'
-    (warning,) = rabbitmq_warnings(load(tmp_path, text))
+    assert not list(rabbitmq_warnings(load(tmp_path, text)))
+    (warning,) = rabbitmq_warnings(load(tmp_path, f"{text}tls = false"))
     assert " mq1:5672, mq2:5673 " in warning
     assert "localhost" not in warning
     assert not list(rabbitmq_warnings(load(tmp_path, f"{text}tls = true")))
 
 
 def test_the_embedded_engine_logs_in_to_rabbitmq_only_with_a_database(tmp_path: Path) -> None:
-    text = '[engine]\nkind = "embedded"\naddresses = ["mq1"]\n'
+    text = '[engine]\nkind = "embedded"\naddresses = ["mq1"]\ntls = false\n'
     assert not list(rabbitmq_warnings(load(tmp_path, text)))
     assert list(rabbitmq_warnings(load(tmp_path, f"{text}[database]")))
 
@@ -117,7 +119,8 @@ def test_the_password_in_a_url_is_never_shown(tmp_path: Path) -> None:
         ('[database]\n[engine]\naddresses = ["127.0.0.1:45672"]', "engine.kind"),
         (f'{CLUSTER}ca_cert_path = "ca.crt"', "engine.ca_cert_path"),
         (f'{CLUSTER}addresses = ["mq1"]\ntls = true', "5671"),
-        (f'{CLUSTER}addresses = ["mq1:5671"]', "5672"),
+        (f'{CLUSTER}addresses = ["mq1"]', "5671"),
+        (f'{CLUSTER}addresses = ["mq1:5671"]\ntls = false', "5672"),
         (f'{CLUSTER}addresses = ["mq1:15672"]', "management"),
         ('[database]\ntls = "prefer"\nca_cert_path = "ca.crt"', "database.ca_cert_path"),
         ('[database]\nhost = "/run/postgresql"\ntls = "verify"', "database.tls"),
@@ -209,6 +212,7 @@ def test_config_check_warns_without_connecting(
         "ENGINE__KIND": "rabbitmq",
         "ENGINE__ADDRESSES": "mq.invalid",
         "ENGINE__PASSWORD": "x",
+        "ENGINE__TLS": "false",
         "DATABASE__HOST": "db.invalid",
         "DATABASE__TLS": "prefer",
         "HTTP_NAMES": "false",

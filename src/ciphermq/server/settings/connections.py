@@ -11,7 +11,6 @@ from collections.abc import Iterator, Mapping
 from typing import Final
 
 from ciphermq.server.settings.server import ServerSettings
-from ciphermq.server.settings.values import is_loopback
 
 _LIBPQ_VARIABLES: Final = ("PGSSLMODE", "PGSSLROOTCERT", "PGREQUIRESSL")
 """Environment variables that make other PostgreSQL clients use TLS.
@@ -28,8 +27,8 @@ def rabbitmq_warnings(settings: ServerSettings) -> Iterator[str]:
     # With a database, even the embedded engine connects to RabbitMQ, to look for messages that a
     # move has left behind.
     connects = engine.kind == "rabbitmq" or settings.database is not None
-    remote = [str(node) for node in engine.addresses if not is_loopback(node.host)]
-    if connects and remote and not engine.tls:
+    remote = [str(node) for node in engine.remote_nodes]
+    if connects and remote and not engine.uses_tls:
         yield (
             f"RabbitMQ at {', '.join(remote)} is reached over a network without TLS: anyone on the "
             "path can read its password and the metadata, and drop or replay batches; set "

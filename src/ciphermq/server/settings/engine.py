@@ -70,8 +70,8 @@ class EngineSection(Section):
     )
     addresses: _Nodes = Field(
         default=(),
-        description='a list of the nodes\' addresses for AMQP, such as ["mq1:5672", "mq2:5672"]; '
-        "the port for TLS is usually 5671",
+        description='a list of the nodes\' addresses for AMQP, such as ["mq1:5671", "mq2:5671"]; '
+        "the port without TLS is usually 5672",
     )
     vhost: str = Field(default="/", min_length=1, description="the virtual host, for CipherMQ only")
     user: str = Field(
@@ -88,9 +88,10 @@ class EngineSection(Section):
     password_command: SecretStr | None = Field(
         default=None, description='a shell command that prints the password; "" for none'
     )
-    tls: bool = Field(
-        default=False,
-        description="true or false: connect with TLS (amqps), and verify certificates and names",
+    tls: bool | Literal["auto"] = Field(
+        default="auto",
+        description="true or false: connect with TLS (amqps), and verify certificates and names; "
+        "or auto: true, unless all addresses are on this machine",
     )
     ca_cert_path: Path | None = Field(
         default=None,
@@ -117,12 +118,22 @@ class EngineSection(Section):
 
     @model_validator(mode="after")
     def _refuse_password_without_tls(self) -> Self:
-        if self.tls and (exposed := self.unencrypted_management_urls()):
+        if self.uses_tls and (exposed := self.unencrypted_management_urls()):
             raise ValueError(
                 f"management_urls has {exposed[0]}, which would get the password without TLS "
-                "although tls is true: write https://, usually with the port 15671"
+                "although the nodes use TLS: write https://, usually with the port 15671"
             )
         return self
+
+    @property
+    def remote_nodes(self) -> list[Address]:
+        """The nodes that are reached over a network."""
+        return [node for node in self.addresses if not is_loopback(node.host)]
+
+    @property
+    def uses_tls(self) -> bool:
+        """Whether the connections to the nodes use TLS."""
+        return bool(self.remote_nodes) if self.tls == "auto" else self.tls
 
     def unencrypted_management_urls(self) -> list[str]:
         """Return the management URLs that are reached over a network without TLS."""

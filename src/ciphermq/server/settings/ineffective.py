@@ -148,19 +148,19 @@ def _engine(engine: EngineSection, *, has_database: bool) -> Iterator[str]:
             yield from _unused("engine", engine, why)
         return
     https = any(url.startswith("https:") for url in engine.management_urls)
-    if engine.ca_cert_path is not None and not engine.tls and not https:
+    if engine.ca_cert_path is not None and not engine.uses_tls and not https:
         yield from _no_effect("engine", ["ca_cert_path"], "engine.tls is false")
-    right, wrong = (_AMQPS_PORT, _AMQP_PORT) if engine.tls else (_AMQP_PORT, _AMQPS_PORT)
+    right, wrong = (_AMQPS_PORT, _AMQP_PORT) if engine.uses_tls else (_AMQP_PORT, _AMQPS_PORT)
     for node in engine.addresses:
         if node.port in _MANAGEMENT_PORTS:
             usual = "the management API"
         elif node.port == wrong:
-            usual = f"AMQP {'without' if engine.tls else 'with'} TLS"
+            usual = f"AMQP {'without' if engine.uses_tls else 'with'} TLS"
         else:
             continue
         yield (
             f"engine.addresses has {node}, whose port is usually for {usual}: with engine.tls = "
-            f"{str(engine.tls).lower()} the usual port is {right}"
+            f"{str(engine.uses_tls).lower()} the usual port is {right}"
         )
 
 
