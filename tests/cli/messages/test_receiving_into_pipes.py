@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shlex
 import signal
 import subprocess
 import sys
@@ -131,9 +132,9 @@ def test_too_few_messages_are_still_an_error(bob: sync.Client, start: Start) -> 
 def test_a_queue_with_another_subscription_is_refused(
     bob: sync.Client, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    def subscribe(*keys: str, wait: str = "0", more: tuple[str, ...] = ()) -> int:
+    def subscribe(*keys: str, wait: str = "0") -> int:
         words = [word for key in keys for word in ("--key", key)]
-        return run(["receive", "-i", "bob", "--exchange", "orders", *words, "--wait", wait, *more])
+        return run(["receive", "-i", "bob", "--exchange", "orders", *words, "--wait", wait])
 
     def patterns() -> list[str]:
         return [row["routing_key"] for row in bob.rows("bindings")]
@@ -141,9 +142,9 @@ def test_a_queue_with_another_subscription_is_refused(
     bob.declare_exchange("orders", "topic")
     assert subscribe("us.#") == 0
     assert subscribe("eu.#") == 3
-    assert "--key 'us.#' --unsubscribe --wait 0" in capsys.readouterr().err
+    _, *remedy = shlex.split(capsys.readouterr().err.split("`")[-2])
     assert patterns() == ["us.#"]
     assert subscribe("eu.#", "us.#") == 0
     assert subscribe("eu.#", wait="1s") == 3
-    assert subscribe("us.#", more=("--unsubscribe",)) == 0
+    assert run(remedy) == 0
     assert patterns() == ["eu.#"]

@@ -207,7 +207,8 @@ class PipeOutput:
                 batch.release()
             _say(
                 f"{counted(messages, 'message')} went back to the queue, because the pipe's reader "
-                "may not have used them. To take only some messages, use --count"
+                "may not have used them. To take only some messages, use --count, and a reader "
+                "that reads to the end, unlike `head`"
             )
 
     def close(self) -> None:

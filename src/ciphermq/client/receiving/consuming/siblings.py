@@ -82,15 +82,15 @@ def not_made_by(
     return {it for it in bindings if not context.store.wants(Declaration(frames.Bind, queue, *it))}
 
 
-def shared_queue_error(queue: str, other: SubscribedRoute) -> PreconditionFailed:
+def shared_queue_error(client: str, queue: str, other: SubscribedRoute) -> PreconditionFailed:
     """Return the refusal of a queue that also has the subscription `other`."""
-    words = ["--queue", queue, "--exchange", other.exchange, "--key", other.routing_key]
+    words = [queue, "--identity", client, "--exchange", other.exchange, "--key", other.routing_key]
     return PreconditionFailed(
         f"the queue {queue!r} also has a subscription to {other.routing_key!r} of the exchange "
         f"{other.exchange!r}, whose events this program would take. If another program reads "
-        "them, declare a queue for this one, and name it with `queue=` (--queue). If this program "
-        "wants them too, subscribe to them first. If nobody does, run `ciphermq receive "
-        f"{shell_words(*words)} --unsubscribe --wait 0`"
+        "them, declare a queue for this one, and name it with `queue=`, or as the command's QUEUE. "
+        "If this program wants them too, subscribe to them first, or add their --key. If nobody "
+        f"does, run `ciphermq receive {shell_words(*words)} --unsubscribe --wait 0`"
     )
 
 
@@ -243,7 +243,7 @@ class SiblingSubscription(QueueSubscription):
         self._stop_parking_timer()
         for delivery in () if self._withdrawn else self._parked:
             if other := self._siblings.unread_binding(delivery, self._route):
-                self.fail(shared_queue_error(self.queue, other))
+                self.fail(shared_queue_error(self._context.name, self.queue, other))
                 return
 
     def _stop_parking_timer(self) -> None:
