@@ -206,7 +206,8 @@ async def test_a_crl_that_revokes_nothing_new_is_used_when_its_date_comes(
     backup = tmp_path / "backup.pem"
     crl_file.write(backup, [first])
     add_cached_crls(backup, load_server_settings(made.config), made.config)
-    assert not postdated_path(backup).exists()  # earlier releases would refuse the backup
+    kept = crl_file.read(postdated_path(backup), [first.issuer])
+    assert [part.der for crl in kept for part in crl.parts] == [upcoming.der]
 
     tls._now_ms = lambda: now_ms() + 3_600_000
     assert await tls._reload_if_new(requested=False)

@@ -83,8 +83,8 @@ def choose_key_record(identity: Identity, exported: bytes | None, path: Path) ->
 
     # 3. Another copy has made a sealing key. Its record stays even after it has expired, because it
     # is better that senders stop than that they return to the replaced key. An imported
-    # identity also gets here for a key that was deleted before its export. An export can't carry
-    # the ids of deleted keys, because release 2.0.0 refuses to import a file that it doesn't know.
+    # identity also gets here for a key that was deleted before its export. An export doesn't
+    # carry the ids of deleted keys.
     keys = identity.keys
     if not (keys.has_had(old.key_id) or keys.look_ahead(old.key_id, old.not_before_ms)):
         raise _outdated_sealing_key(identity, path)

@@ -7,7 +7,7 @@ deleted or restored from a backup is repaired at the next comparison.
 
 Beside the CRL in use, a server may keep further CRLs of the same CA, such as one that is dated in
 the future (see `crl_merge`). Each of them gets an extra row, so that it doesn't displace the CRL in
-use. Older servers read only the first extra row, so that row holds the newest of these CRLs.
+use. The first extra row holds the newest of these CRLs.
 """
 
 from __future__ import annotations

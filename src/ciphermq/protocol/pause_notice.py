@@ -1,7 +1,7 @@
 """Encodes and decodes pause notices, which tell a sender when to expect news of its messages.
 
 A notice is only advice: the broker still has the messages, and the sender keeps them too. It is a
-header of a receipt's message, which older senders don't read. That receipt settles nothing::
+header of a receipt's message. That receipt settles nothing::
 
     value = base64 of (u8 flags (1: busy) | u64 reached | n * pause)
     pause = 16 bytes id of the message | u64 until

@@ -2,8 +2,7 @@
 
 Requests with ``durable=False`` and their replies are published this way. Such a batch is checked
 like any other publish. It then goes to a consumer of its queue as an ordinary DELIVER, within that
-consumer's credit, so receivers of older releases can take it too. While no consumer has credit, it
-waits here, ahead of the stored messages.
+consumer's credit. While no consumer has credit, it waits here, ahead of the stored messages.
 
 A transient batch is delivered at most once. In every case in which a stored message would be
 requeued or dead-lettered, a transient message is dropped, and its publisher gets a DROPPED frame.

@@ -2,8 +2,7 @@
 
 Each route (destination) is timed separately, so that other routes' traffic doesn't hide a full
 queue. The relay logs a stall, and stores it for `Outbox.status`, which other processes call. The
-stored stall expires unless it is renewed, because the next relay may be an older release that never
-clears it.
+stored stall expires unless it is renewed, because a relay that is killed can't clear it.
 """
 
 from __future__ import annotations

@@ -39,8 +39,7 @@ def is_forwarded(crl: RevocationList) -> bool:
 def crl_numbers_to_send(identity: Identity) -> dict[str, int]:
     """Return the CRL numbers that this identity's batches carry, by CA.
 
-    The numbers are sent in a header that receivers of older releases don't know, and would pass to
-    their application. So a number is sent only if its CRL or the identity's settings ask for it.
+    A number is sent only if its CRL or the identity's settings ask for it.
     """
     return {
         crl.issuer_id: crl.number

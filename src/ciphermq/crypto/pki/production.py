@@ -15,9 +15,7 @@ from ciphermq.crypto.pki.authority import Authority, CaDirectory
 CERTIFICATE_DAYS: Final = 30
 CRL_DAYS: Final = 7
 
-# A file with this name marks a CA as made for production. The mark can't be a field in one of the
-# CA's existing settings files, because an older release drops unknown fields from policy.json and
-# refuses unknown fields in renewal.json.
+# A file with this name marks a CA as made for production.
 _MARKER: Final = "production"
 _EXPLANATION: Final = (
     b"While this file exists, new identities are enrolled and rotate their keys.\n"

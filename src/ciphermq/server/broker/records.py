@@ -107,8 +107,7 @@ class BatchRecord(msgspec.Struct, frozen=True, array_like=True, gc=False):
 class DelayedBatchRecord(BatchRecord, frozen=True, array_like=True, gc=False):
     """A batch that is not delivered before a certain time.
 
-    This record has the same kind (BATCH) as a `BatchRecord`. So an older version that doesn't know
-    the field `due_ms`, such as 2.0.0a1, still reads it, and delivers the batch at once.
+    This record has the same kind (BATCH) as a `BatchRecord`.
     """
 
     due_ms: int = 0

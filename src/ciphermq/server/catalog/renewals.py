@@ -1,7 +1,7 @@
 """Stores requests to renew certificates and the CA's answers, in one row for each holder.
 
 All of this data is public, and can be requested again. The table is created at its first use and is
-not part of the versioned schema, so that older servers can still open the catalog.
+not part of the versioned schema.
 """
 
 from __future__ import annotations

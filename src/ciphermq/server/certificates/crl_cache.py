@@ -15,7 +15,7 @@ from typing import Final
 from ciphermq._common import textfile
 from ciphermq._common.clock import now_ms
 from ciphermq._common.telemetry import get_logger
-from ciphermq.crypto.pki import crl_file, crl_merge, pem
+from ciphermq.crypto.pki import crl_file, pem
 from ciphermq.crypto.pki.crl import RevocationList
 from ciphermq.crypto.pki.verify import ChainVerifier
 from ciphermq.errors import IdentityError
@@ -98,17 +98,14 @@ def write_set_aside(cache: Path, copies: Sequence[Path], crls: Sequence[Revocati
 
 def postdated_path(cache: Path) -> Path:
     """Return the file for CRLs that are kept but not in use, such as those dated in the future."""
-    # CRLs that are not in use need a separate file. If they were in the cache, earlier releases
-    # would use them in place of the valid CRL.
     return cache.with_name(cache.name + ".postdated")
 
 
 def add_cached_crls(target: Path, settings: ServerSettings, config: Path) -> None:
     """Update the CRLs in the file `target` wherever the broker's cache has newer ones.
 
-    The cache may also hold CRLs that are not in use, such as those dated in the future. If such a
-    CRL revokes additional certificates, it is written to `postdated_path(target)`. Raises
-    `IdentityError` or `OSError`.
+    The cache may also hold CRLs that are not in use, such as those dated in the future. They are
+    written to `postdated_path(target)`. Raises `IdentityError` or `OSError`.
     """
     if (cache := crl_cache_path(settings, config, shared=False)) is None:
         return
@@ -119,12 +116,5 @@ def add_cached_crls(target: Path, settings: ServerSettings, config: Path) -> Non
     use_cached_crls(verifier, cache, copy_paths(settings, config))
     if verifier.revocation_lists is not before:
         crl_file.write(target, verifier.revocation_lists)
-    # `target` is part of a backup. CRLs that are kept but not in use, such as those dated in the
-    # future, need a second file there, and earlier releases refuse a backup that has this file. So
-    # write the file only if one of those CRLs revokes a certificate that the CRL in use doesn't.
-    if aside := [
-        each
-        for crl in verifier.revocation_lists
-        for each in crl_merge.revoking_more(crl.parts[0], crl.set_aside)
-    ]:
+    if aside := [each for crl in verifier.revocation_lists for each in crl.set_aside]:
         crl_file.write(postdated_path(target), aside)

@@ -115,7 +115,7 @@ class OwnCertificate:
     def _store(self, new: x509.Certificate) -> None:
         """Write the new certificate to `cert_path` if possible, or else to the file `spare`.
 
-        `cert_path` is preferred, because backups and older releases read only that file.
+        `cert_path` is preferred, because backups read only that file.
         """
         path = self._files.cert_path
         with suppress(OSError):  # the file may be on a read-only mount
