@@ -60,9 +60,11 @@ def _slices(orders: range, size: int) -> Iterator[range]:
     return (orders[at : at + size] for at in range(0, len(orders), size))
 
 
-async def start_service(service: ciphermq.Service, stack: AsyncExitStack) -> None:
+async def start_service(
+    service: ciphermq.Service, stack: AsyncExitStack, url: str | None = None
+) -> None:
     """Run `service` until `stack` is closed, and wait until the service is ready."""
-    await stack.enter_async_context(service.lifespan())
+    await stack.enter_async_context(service.lifespan(url=url))
     async with asyncio.timeout(60):
         while service.why_not_ready():
             await asyncio.sleep(0.01)
@@ -163,8 +165,9 @@ class _ServiceEnd(_End):
             with service.transaction() as db:
                 db.execute(table)
 
-    async def start_sender(self) -> None:
-        await start_service(self._shop, self._stack)
+    async def start_sender(self, url: str | None = None) -> None:
+        """`url` replaces the broker's address."""
+        await start_service(self._shop, self._stack, url)
 
     async def start_worker(self, settings: dict[str, Any]) -> None:
         def plain(order: bytes, db: Any) -> None:

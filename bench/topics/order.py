@@ -2,7 +2,8 @@
 
 "services": one `Service` has a backlog in its Outbox when its relay starts, and another inserts a
 row for each message with the default handler. The messages have no key, one key, or 1,000 keys in
-turn. A round has a 250th of --messages, and a 40th of those with one key.
+turn. A round has a 250th of --messages. One key is also measured on a distant link, which adds
+50 ms to each round trip between the sender and the broker.
 
 "results": 32 handlers wait 10 ms each, with and without the receiver's `key`. One receiver works
 through a backlog whose messages have random keys.
@@ -17,12 +18,15 @@ import asyncio
 import random
 import statistics
 import time
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
 import ciphermq
 from bench.helpers import machine, markdown, shops
 from bench.helpers.shop_ends import PEERS
+from bench.helpers.slow_link import SlowLink
 from ciphermq import sync
 from ciphermq.testing.processes import TemporaryDeployment, free_port
 
@@ -30,6 +34,7 @@ HANDLERS = 32
 WAIT = 0.01
 KEYS = 50
 MANY_KEYS = 1_000
+DISTANT_ROUND_TRIP = 0.05
 MAX_PER_ROUND = 3_500
 """About a second of work."""
 
@@ -73,6 +78,7 @@ def table(result: dict[str, Any]) -> str:
             each["system"],
             f"{each['per_second_without_key']:,}/s",
             markdown.rate(each["per_second_with_one_key"]),
+            markdown.rate(each["per_second_with_one_distant_key"]),
             f"{each[f'per_second_with_{MANY_KEYS}_keys']:,}/s ({each['ratio']:.2f})",
         ]
         for each in result["services"]
@@ -86,7 +92,10 @@ def table(result: dict[str, Any]) -> str:
         for each in result["results"]
     )
     return markdown.paragraphs(
-        markdown.table(["`Service`", "no key", "one key", f"{MANY_KEYS:,} keys"], services),
+        markdown.table(
+            ["`Service`", "no key", "one key", "one key, distant link", f"{MANY_KEYS:,} keys"],
+            services,
+        ),
         markdown.table(
             [f"a receiver with {HANDLERS} handlers", "no key", f"{KEYS} keys"], receivers
         ),
@@ -95,24 +104,23 @@ def table(result: dict[str, Any]) -> str:
 
 def _services(directory: Path, options: argparse.Namespace) -> list[dict[str, Any]]:
     count = max(10, options.messages // 250)
-    variants = {0: count, 1: max(10, count // 40), MANY_KEYS: count}
+    systems = [each for each in options.systems if each not in PEERS]
     results = []
-    with shops.opened(directory, [each for each in options.systems if each not in PEERS]) as (
-        _,
-        opened,
-    ):
+    with shops.opened(directory, systems) as (servers, opened), _distant(servers) as distant_url:
+        variants = [(0, None), (1, None), (1, distant_url), (MANY_KEYS, None)]
         for shop in opened:
             rounds = [
-                [_service_rate(shop, messages, keys) for keys, messages in variants.items()]
+                [_service_rate(shop, count, keys, url) for keys, url in variants]
                 for _ in range(options.rounds)
             ]
-            none, one, many = map(statistics.median, zip(*rounds, strict=True))
+            none, one, distant, many = map(statistics.median, zip(*rounds, strict=True))
             results.append(
                 {
                     "system": shop.system,
                     "messages": count,
                     "per_second_without_key": round(none),
                     "per_second_with_one_key": round(one, 1),
+                    "per_second_with_one_distant_key": round(distant, 1),
                     f"per_second_with_{MANY_KEYS}_keys": round(many),
                     "ratio": round(many / none, 2),
                 }
@@ -120,13 +128,22 @@ def _services(directory: Path, options: argparse.Namespace) -> list[dict[str, An
     return results
 
 
-def _service_rate(shop: shops.Shop, messages: int, keys: int) -> float:
-    """Messages a second, from the first effect to the last."""
+@contextmanager
+def _distant(servers: shops.Servers) -> Iterator[str]:
+    """Yield a URL that leads to the broker through a slow link."""
+    link = SlowLink(servers.stage.port)
+    link.delay = DISTANT_ROUND_TRIP
+    with link.listening() as port:
+        yield f"cmq://localhost:{port}"
+
+
+def _service_rate(shop: shops.Shop, messages: int, keys: int, url: str | None) -> float:
+    """Messages a second, from the first effect to the last. The sender connects to `url`."""
     with shop.measurement():
         shop["sender"].ask("store", orders := shop.new_orders(messages), keys)
         shop.analyse()
         shop["worker"].ask("start_worker", {})
-        shop["sender"].ask("start_sender")
+        shop["sender"].ask("start_sender", url)
         times = shop.invoiced(orders)
     if any(times[key::keys] != sorted(times[key::keys]) for key in range(keys)):
         raise AssertionError(f"{shop.system}: a message has overtaken another of its key")

@@ -183,6 +183,7 @@ def test_the_order_benchmark_measures_receivers_and_services(tmp_path: Path) -> 
     assert all(each["per_second_with_key"] > 0 for each in found["results"])
     assert [each["system"] for each in found["services"]] == ["plain", "async", "sqlite"]
     assert all(each["per_second_with_one_key"] > 0 < each["ratio"] for each in found["services"])
+    assert all(each["per_second_with_one_distant_key"] > 0 for each in found["services"])
 
 
 @pytest.mark.soak

@@ -25,6 +25,7 @@ from ciphermq.client.outbox.order import key_holds, key_order
 from ciphermq.client.outbox.postgres import old_snapshots
 from ciphermq.client.outbox.postgres.postgres_tables import TABLES, PostgresRelayDatabase
 from ciphermq.client.outbox.relay import (
+    follower_rows,
     monitoring,
     overdue,
     relay,
@@ -163,6 +164,7 @@ class Traffic:
 
     def run(self, while_held=lambda: None):
         place(self.service, 1, 2)
+        self._wait(place(self.service, 4, 5, 6, 7, key="with followers")[-1], "done")
         first, last = place(self.service, -1, 3, key="a", on_reject="hold")
         self._wait(first, "rejected")
         while_held()
@@ -189,6 +191,17 @@ def check_holds(database):
         )
     with closing(OwnConnection(database.url, TABLES)) as connection:
         connection.run(key_holds.find_ended(min(holds)[0] - 1))
+
+
+def check_followers(database):
+    """Read the followers of the key that has half of the backlog."""
+    with psycopg.connect(database.url) as db:
+        db.execute("SET LOCAL auto_explain.log_min_duration = -1")
+        ((head, route),) = db.execute(
+            "SELECT id, route FROM ciphermq_outbox_order WHERE state = 1 ORDER BY place LIMIT 1"
+        )
+    with closing(OwnConnection(database.url, TABLES)) as connection:
+        assert len(connection.run(follower_rows._held_behind([head], route, 255))[head]) == 255
 
 
 def until_reviewed(log):
@@ -230,6 +243,7 @@ def test_no_statement_for_a_message_or_a_poll_reads_a_backlog(explaining, monkey
                 set_plans(database, mode)
                 log.read()
                 traffic.run(while_held=lambda: check_holds(database))
+                check_followers(database)
                 plans = list(plans_in(until_reviewed(log)))
                 assert any("INTO ciphermq_inbox_done" in each["Query Text"] for each in plans)
                 for plan in plans:
@@ -310,7 +324,7 @@ async def test_no_periodic_statement_reads_a_weeks_messages(
     found = {plan["Query Text"]: excess for plan in plans for excess in faults(plan)}
     assert not found, json.dumps(found, indent=2)
     assert database.rows("SELECT min(place) FROM ciphermq_outbox_order") == [(30,)]
-    assert database.rows("SELECT count(*) FROM ciphermq_outbox_order WHERE place < 32") == [(1,)]
+    assert database.rows("SELECT count(*) FROM ciphermq_outbox_order WHERE place < 32") == [(32,)]
 
 
 def rows_read(node, table):

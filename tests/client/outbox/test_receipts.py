@@ -111,7 +111,7 @@ async def test_a_receipt_waits_while_messages_keep_being_settled(
 ) -> None:
     sender, sent = ReceiptSender(None, None, None), []
 
-    async def send(_address: object, ranges: list[SettledRange], _reached_ms: int) -> None:
+    async def send(_address: object, ranges: list[SettledRange], *_: object) -> None:
         sent.append(len(ranges))
 
     sender._send = send

@@ -19,13 +19,14 @@ import threading
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
-from typing import Any, Final, Protocol
+from typing import Any, Final, NamedTuple, Protocol
 
 import msgspec
 
 from ciphermq.client.receiving.seen_numbers import Sighting
 from ciphermq.protocol import retry_policy, spans
 from ciphermq.protocol.bitmap import Bitmap
+from ciphermq.protocol.body import Messages
 from ciphermq.protocol.message import Payload
 from ciphermq.protocol.retry_policy import WaitsFor
 from ciphermq.protocol.topology import DeadInfo
@@ -74,17 +75,25 @@ class DeliveryHolder(Protocol):
         """Report whether these unacked messages only wait, so that a crash is not their fault."""
 
 
+class Follower(NamedTuple):
+    """A copy of a later message with the same ordering key: see `protocol.followers`."""
+
+    messages: Messages
+    origin: DeliveryInfo
+
+
 class RunDelivery:
     """Settles a run: consecutive messages from the index `start` of the delivered batch `whole`.
 
     The run's bitmaps count from its own first message, so each method shifts them by `start`.
     """
 
-    __slots__ = ("start", "whole")
+    __slots__ = ("followers", "start", "whole")
 
     def __init__(self, delivery: DeliveryHolder, start: int) -> None:
         self.whole = delivery
         self.start = start
+        self.followers: list[Follower] = []
 
     @property
     def lost(self) -> bool:
@@ -260,7 +269,8 @@ class BatchAcks:
                     self._requeue(bits, send, None, tried=True)
                 else:
                     self._fail(bits, send)
-                    if receipt:
+                    # A follower can't become a dead letter, so its sender must send it again.
+                    if receipt and not self.origin.is_follower:
                         self._flusher.receipt(self.origin, bits, rejected=True)
                 self._flusher.note(self)
 
@@ -291,6 +301,10 @@ class BatchAcks:
             self.origin, redelivered=True, redeliveries=self.origin.redeliveries + 1
         )
         return BatchAcks(origin, bits, self.delivery, self._flusher)
+
+    def for_follower(self, origin: DeliveryInfo, series: DeliveryHolder) -> BatchAcks:
+        """Return a new ack state for a follower of this message."""
+        return BatchAcks(origin, 1, series, self._flusher)
 
     def _fail(self, bits: Bitmap, send: Callable[[], None], *, block: bool = True) -> None:
         numbers = self._flusher.numbers
@@ -751,6 +765,10 @@ class DeliveryInfo(msgspec.Struct, frozen=True, omit_defaults=True):
     """Whether this client has sent the batch to itself with a delay, during which an operator may
     have cancelled its messages.
     """
+    is_follower: bool = False
+    """Whether this is a copy that the broker doesn't keep: see `protocol.followers`."""
+    followers_wanted: int = 0
+    """How many followers the message's receipt asks for."""
     carrier: Carrier | None = None
     sighting: Sighting | None = None
     """The data that the check for missing messages needs about this batch, or None if the batch's

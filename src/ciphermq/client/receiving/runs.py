@@ -12,11 +12,19 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from ciphermq.client.receiving.acks import Carrier, DeliveryHolder, DeliveryInfo, RunDelivery
+from ciphermq.client.receiving.acks import (
+    BatchAcks,
+    Carrier,
+    DeliveryHolder,
+    DeliveryInfo,
+    Follower,
+    RunDelivery,
+)
 from ciphermq.protocol import bitmap
 from ciphermq.protocol.bitmap import Bitmap
 from ciphermq.protocol.body import Messages
-from ciphermq.protocol.numbering import Numbering
+from ciphermq.protocol.followers import is_follower
+from ciphermq.protocol.numbering import Numbering, Run
 
 
 class UnsealedBatch(NamedTuple):
@@ -36,29 +44,53 @@ def split(arrival: UnsealedBatch) -> list[UnsealedBatch]:
     """Split a batch from an Outbox into one batch for each run of consecutive message ids.
 
     Runs with no message to deliver are left out. Messages that the sender has marked as mere
-    placeholders are acked here.
+    placeholders are acked here. Those that are followers stay with their head: see `followers_of`.
     """
     numbering, whole = arrival.numbering, arrival.origin
     if numbering is None or not (numbering.runs[0].batch_id or numbering.again):
         return [arrival]
     found, start, skipped = [], 0, 0
+    head: RunDelivery | None = None
     for run in numbering.runs:
         skipped |= run.skip << start
         if live := arrival.live >> start & bitmap.full(run.count) & ~run.skip:
-            origin = replace(
-                whole,
-                batch_id=run.batch_id or whole.batch_id,
-                count=run.count,
-                # The Inbox stores this digest. Use just the message count, because a hash of the
-                # messages would let anyone who reads the Inbox test guesses of their content.
-                digest=run.count.to_bytes(8, "big") if run.batch_id else whole.digest,
-                first=run.first,
-                carrier=Carrier(whole.batch_id, whole.count, whole.digest, start, numbering.again),
-            )
             messages = arrival.messages.part(start, start + run.count)
+            origin = _origin_of(run, whole, start, again=numbering.again)
             delivery = RunDelivery(arrival.delivery, start)
             found.append(UnsealedBatch(messages, origin, live, delivery))
+            head = delivery
+        elif head is not None and is_follower(run, arrival.messages.sent_ms(start)):
+            # A follower needs no look-up of its own before its call, so it doesn't count as resent
+            # or redelivered. Its number was settled with the other placeholders.
+            origin = replace(
+                _origin_of(run, whole, start, again=False),
+                is_follower=True,
+                redelivered=False,
+                redeliveries=0,
+                sighting=None,
+            )
+            head.followers.append(Follower(arrival.messages.part(start, start + 1), origin))
+        else:
+            head = None
         start += run.count
     if skipped:
         arrival.delivery.ack(skipped & arrival.live)
     return found
+
+
+def _origin_of(run: Run, whole: DeliveryInfo, start: int, *, again: bool) -> DeliveryInfo:
+    return replace(
+        whole,
+        batch_id=run.batch_id or whole.batch_id,
+        count=run.count,
+        # The Inbox stores this digest. Use just the message count, because a hash of the messages
+        # would let anyone who reads the Inbox test guesses of their content.
+        digest=run.count.to_bytes(8, "big") if run.batch_id else whole.digest,
+        first=run.first,
+        carrier=Carrier(whole.batch_id, whole.count, whole.digest, start, again),
+    )
+
+
+def followers_of(head: BatchAcks) -> list[Follower]:
+    """Return the followers that have come with a message. Clearing the list discards them."""
+    return head.delivery.followers if isinstance(head.delivery, RunDelivery) else []

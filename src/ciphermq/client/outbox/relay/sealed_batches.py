@@ -32,9 +32,9 @@ from ciphermq.client.database.operations import (
 from ciphermq.client.outbox import row_states
 from ciphermq.client.outbox.order import key_order
 from ciphermq.client.outbox.outcomes import fail_where, numbers
-from ciphermq.client.outbox.relay import route_numbering
+from ciphermq.client.outbox.relay import follower_rows, route_numbering
 from ciphermq.client.outbox.relay.route_numbering import RouteStream
-from ciphermq.client.outbox.relay.stored_rows import WaitingMessages
+from ciphermq.client.outbox.relay.stored_rows import StoredRow, WaitingMessages
 from ciphermq.client.outbox.resending import Receipts, backoff_ms
 from ciphermq.client.outbox.revoked_readers import RevokedKey
 from ciphermq.errors import CipherMQError
@@ -103,7 +103,7 @@ class BatchToStore(NamedTuple):
     waiting: WaitingMessages
     data: bytes
     firsts: tuple[int, ...]
-    """The first sequence number of each row, or 0 for a row without numbers."""
+    """The first sequence number of each row and follower, or 0 for a row without numbers."""
     began: int
     """The route's next unused sequence number before this batch."""
     stream: RouteStream | None
@@ -118,6 +118,13 @@ class BatchToStore(NamedTuple):
         """The start and the end of the batch's sequence numbers, or zeros if it has none."""
         following = self.began if self.stream is None else self.stream.next
         return (self.began, following) if following > self.began else (0, 0)
+
+    def numbered(self, *, followers: bool) -> Iterator[tuple[StoredRow, int]]:
+        """Yield the batch's encrypted rows, or their followers, each with its first number."""
+        if self.waiting.encrypted:
+            for (row, is_follower), first in zip(self.waiting.carried(), self.firsts, strict=True):
+                if is_follower == followers:
+                    yield row, first
 
     @property
     def kept(self) -> tuple[int, ...]:
@@ -160,6 +167,7 @@ def store(
     new_rows = [(*head, numbers(it.kept), *it.span, it.data) for head, it in new]
     unencrypted = [row.seq for it in sealed if not it.kept for row in it.waiting.rows]
     streams = {it.waiting.route: it.stream for it in sealed if it.stream is not None}
+    followers = [each for it in sealed for each in it.numbered(followers=True)]
     seqs = yield from together(
         for_any(_DELETE_SEALED, [row.seq for row in confirmed]),
         for_any(f"{_DELETE_ROWS} AND receipts = 0", [n for row in confirmed for n in row.kept]),
@@ -167,6 +175,7 @@ def store(
         # and the file need not grow.
         for_any(_DELETE_ROWS, unencrypted),
         for_rows(_NOTE_SENT, [row for it in sealed if it.kept for row in _sent(it, policy, now)]),
+        follower_rows.noting_first_copies(followers),
         route_numbering.storing(streams),
         InsertReturningSeq(ArraySql(_INSERT_SEALED, new_rows)) if new_rows else None,
     )
@@ -176,7 +185,7 @@ def store(
 def _sent(batch: BatchToStore, policy: Receipts, now: int) -> Iterator[tuple[int, ...]]:
     """Yield the values with which `_NOTE_SENT` updates each row of the batch."""
     sent_ms = max(now, batch.waiting.due_ms)
-    for row, first in zip(batch.waiting.rows, batch.firsts, strict=True):
+    for row, first in batch.numbered(followers=False):
         if row.receipts:
             again_ms = sent_ms + backoff_ms(policy, max(1, row.attempts + 1))
             yield row.seq, first, sent_ms, again_ms
