@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import shutil
 import subprocess
 import sys
@@ -14,6 +15,7 @@ import pytest
 
 import ciphermq
 from ciphermq import Client, Inbox, Receipts
+from ciphermq.cli.main import run
 from ciphermq.client.outbox import watched_rows
 from ciphermq.client.outbox.relay import receipt_expiry, receipt_watch
 from ciphermq.client.outbox.relay.relay_receipts import RelayClient
@@ -298,3 +300,59 @@ async def test_a_new_outbox_deletes_only_abandoned_queues(
         await alice.drain(new.outbox, limit=TIMEOUT)
         left = {row["name"] async for row in alice.rows("queues", "alice/receipts-")}
         assert left == set(map(receipt_queue, (recent, explicit, new)))
+
+
+async def command(capsys: pytest.CaptureFixture[str], name: str, stored: AnyOutbox, *words: str):
+    capsys.readouterr()
+    assert await asyncio.to_thread(run, ["outbox", name, str(stored.where), *words, "--json"]) == 0
+    return json.loads(capsys.readouterr().out)
+
+
+async def test_a_rejected_message_stays_until_it_is_done_or_cancelled(
+    monkeypatch, capsys, broker: Broker, deployment: Deployment, join: Join, alice, bob, make_outbox
+) -> None:
+    deployment.add("carol")
+    await reconnected(carol := await join("carol"))
+    stored = make_outbox()
+    _, retried, cancelled = stored.add_many([b"done", b"retried", b"cancelled"])
+    shared, alone = stored.add(b"shared", to=["carol", "bob"]), stored.add(b"alone")
+    async with alice.relay(stored.outbox) as relay:
+        await relay.drained(TIMEOUT)
+        for message in [*await bob.fetch(messages=5), *await carol.fetch()]:
+            is_done = message.payload == b"done" or message.origin.receiver == "carol"
+            message.ack() if is_done else message.reject()
+        settled = "SELECT count(*) FROM @watched WHERE length(done) > 0"
+        await until_async(lambda: stored.outbox.status().rejected == 4)
+        await until_async(lambda: stored.sql(settled) == [(2,)])
+    for limit in ("WATCHED_FOR", "WATCHED_ROWS", "WATCHED_BYTES"):
+        monkeypatch.setattr(watched_rows, limit, 0)
+    await alice.drain(stored.outbox, limit=TIMEOUT)
+    monkeypatch.undo()
+    listed = await command(capsys, "rejected", stored)
+    assert {each["message_id"] for each in listed} == {retried, cancelled, shared, alone}
+    assert {each["queue"] for each in listed} == {"bob"}
+
+    assert stored.outbox.cancel(shared) == 1
+    assert (await command(capsys, "cancel", stored, cancelled))["messages"] == 1
+    assert (await command(capsys, "retry", stored, retried))["messages"] == 1
+    async with alice.relay(stored.outbox) as relay:
+        await relay.drained(TIMEOUT)
+        (message,) = await bob.fetch(messages=5)
+        assert (message.id, message.payload) == (retried, b"retried")
+        message.ack()
+        await until_async(lambda: watched(stored) == (1, 1))
+    assert (await command(capsys, "cancel", stored, "--all", "--to", "bob"))["messages"] == 1
+    assert (watched(stored), stored.outbox.status().rejected) == ((0, 0), 0)
+
+
+async def test_a_cancelled_message_does_not_return_after_a_brokers_loss(
+    broker: Broker, alice: Client, bob: Client, make_outbox: MakeOutbox
+) -> None:
+    stored = make_outbox()
+    cancelled, _ = stored.add_many([b"cancelled", b"wanted"])
+    await alice.drain(stored.outbox, limit=TIMEOUT)
+    assert stored.outbox.cancel(cancelled) == 0  # the broker would still deliver it
+    await lose_data(broker)
+    await reconnected(bob, alice)
+    await alice.drain(stored.outbox, limit=TIMEOUT)
+    assert await payloads(bob) == [b"wanted"]

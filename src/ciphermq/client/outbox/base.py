@@ -12,7 +12,7 @@ from ciphermq._common import arguments, clock
 from ciphermq._common.quantities import Seconds
 from ciphermq._common.telemetry import get_logger
 from ciphermq.client.database.operations import Operation, Sql
-from ciphermq.client.outbox import outcomes
+from ciphermq.client.outbox import outcomes, watched_rejections
 from ciphermq.client.outbox.capacity import IF_SENT, IF_WAITING
 from ciphermq.client.outbox.outcomes import FailedMessages, MessageState
 from ciphermq.client.outbox.recovery import forgetting, lost_messages
@@ -291,7 +291,7 @@ class OutboxBase:
             StoreError: The Outbox can't be written.
         """
         asked = outcomes.by_row(message_ids)
-        count, sent, *_ = self._store.write(outcomes.cancel(asked, self._store.now_ms()))
+        count, sent, *_ = self._store.write(watched_rejections.cancel(asked, self._store.now_ms()))
         if sent:
             _log.warning("cancelled messages were sent, and may still arrive", messages=sent)
         return count

@@ -10,14 +10,15 @@ moves to `kept_payloads`. `add` makes the row's entry in `ciphermq_outbox_watche
     count      the row's number of messages
     confirmed  the bitmap of the messages that a broker has confirmed
     done       a bitmap of `count` bits for each of the route's queues, one after the other
-    rejected   the same for the rejections that have been logged
+    rejected   the same for the messages that were rejected, and are not done since
     store      the store id of that broker, or empty text while the row waits to be confirmed
     since_ms   when the row was confirmed, or when it is due if that is later
     size       the bytes of its payload
 
-An entry ends when all its confirmed messages are done in all queues. A rejected message stays,
-because the broker can lose a dead letter too. Some receipts never come, for example after a
-message's last attempt. So entries also end with their time to live, and at the limits below.
+An entry ends when all its confirmed messages are done in all queues, or with its time to live. A
+cancelled message counts as done. Some receipts never come, for example after a message's last
+attempt, so entries also end at the limits below. Those limits spare an entry with a rejected
+message, because a dead letter can be lost: see `watched_rejections`.
 """
 
 from __future__ import annotations
@@ -48,8 +49,8 @@ from ciphermq.protocol.receipt import Receipt
 # ruff: noqa: S608 - only constants are put into statements
 
 WATCHED_FOR: Final = 7 * limits.DAY  # limit
-"""How long an Outbox without explicit `receipts` keeps a confirmed message that is not reported as
-done. The time counts from the end of the message's delay.
+"""How long an Outbox without explicit `receipts` keeps a confirmed message that has no receipt.
+The time counts from the end of the message's delay. A rejected message is kept without a limit.
 """
 
 WATCHED_ROWS: Final = 1_000_000  # limit
@@ -71,6 +72,8 @@ _COLUMNS: Final = "e.id, e.route, e.count, e.confirmed, e.done, e.rejected, e.si
 _AMONG: Final = "id = ANY ($1::bytea[])"
 _THESE: Final = "(id, route) IN (SELECT * FROM unnest($1::bytea[], $2::bigint[]) AS t (i, r))"
 _ITS_ENTRY: Final = "id = its_id AND route = its_route"
+_IS_REJECTED: Final = "length(rejected) > 0"
+_IS_LIMITED: Final = f"store <> '' AND NOT {_IS_REJECTED}"
 
 _log = get_logger("client")
 
@@ -111,6 +114,19 @@ class WatchedEntry(NamedTuple):
         """Return the confirmed messages that lack the receipt of one of the route's queues."""
         return self._replace(done=self.done | self.rejected).owed(routes)
 
+    def rejections(self, route: Route) -> dict[str, Bitmap]:
+        """Return the rejected messages of each of the route's queues."""
+        everything = bitmap.full(self.messages)
+        return {
+            queue: self.rejected >> place * self.messages & everything
+            for place, queue in enumerate(_queues(route))
+        }
+
+    def in_all_queues(self, bits: Bitmap, route: Route) -> Bitmap:
+        """Return the value of `done` or `rejected` that names these messages in every queue."""
+        bits &= bitmap.full(self.messages)
+        return sum(bits << place * self.messages for place in range(len(_queues(route))))
+
 
 def _queues(route: Route) -> list[str]:
     return list(dict.fromkeys(queue for queue, _ in destinations(route)))
@@ -121,12 +137,36 @@ def _read(condition: str, *values: object) -> Operation[list[WatchedEntry]]:
     return list(map(WatchedEntry.from_row, rows))
 
 
-def is_usable() -> Operation[bool]:
-    """Return whether the table exists, and this role may read and write it.
+def with_ids(bases: Iterable[bytes]) -> Operation[list[WatchedEntry]]:
+    """Return the entries of the rows with these ids."""
+    return _read(_AMONG, list(bases))
+
+
+def on_routes(numbers: Iterable[int]) -> Operation[list[WatchedEntry]]:
+    """Return the entries of these routes."""
+    return _read("route = ANY ($1::bigint[])", list(numbers))
+
+
+def with_rejections(now_ms: int) -> Operation[list[WatchedEntry]]:
+    """Return the unexpired entries that have rejected messages, oldest first."""
+    is_live = "expires_ms NOT BETWEEN 1 AND $1::bigint"
+    return _read(f"{_IS_REJECTED} AND {is_live} ORDER BY since_ms, id", now_ms)
+
+
+def read_routes() -> Operation[dict[int, Route]]:
+    """Return the routes that can have entries, for a program that is not the relay."""
+    rows = yield Sql(
+        "SELECT id, receivers, routing_key FROM ciphermq_outbox_route WHERE exchange = ''"
+    )
+    return {number: Route(names.split(","), "", queue) for number, names, queue in rows}
+
+
+def is_usable(*, to_write: bool = True) -> Operation[bool]:
+    """Return whether the table exists, and this role may use it.
 
     An application that has its own migrations in PostgreSQL may not have added the table yet.
     """
-    rights = ("SELECT", "INSERT", "UPDATE", "DELETE")
+    rights = ("SELECT", "INSERT", "UPDATE", "DELETE") if to_write else ("SELECT",)
     checks = (f"has_table_privilege(to_regclass('{TABLE}'), '{right}')" for right in rights)
     return bool((yield FindTable(TABLE, f"SELECT 1 WHERE {' AND '.join(checks)}")))
 
@@ -207,8 +247,8 @@ def settle(
     `own_routes` are the routes that lead to the receipt's queue and receiver.
     """
     report = ReceiptReport.of(said)
-    remaining, ended = [], []
-    for entry in (yield from _read(_AMONG, list(report.done))):
+    changed = []
+    for entry in (yield from with_ids(report.done)):
         if entry.route in own_routes and (route := routes.get(entry.route)) is not None:
             # A receipt may name more messages than the row has. Those must not count for the
             # route's next queue.
@@ -222,13 +262,20 @@ def settle(
                     queue=said.queue,
                     message_ids=[ids.message_id(entry.base, it) for it in bitmap.indices(news)],
                 )
-            changed = entry._replace(
-                done=entry.done | done << shift, rejected=entry.rejected | rejected << shift
-            )
-            if changed.confirmed and not changed.owed(routes):
-                ended.append(changed)
-            else:
-                remaining.append((*entry.key, *map(encode_bits, (changed.done, changed.rejected))))
+            done, rejected = entry.done | done << shift, entry.rejected | rejected << shift
+            changed.append(entry._replace(done=done, rejected=rejected))
+    yield from store_outcomes(changed, routes)
+
+
+def store_outcomes(entries: Iterable[WatchedEntry], routes: Mapping[int, Route]) -> Operation[None]:
+    """Store the entries' `done` and `rejected`, and forget the entries that owe nothing more."""
+    remaining, ended = [], []
+    for entry in entries:
+        if entry.confirmed and not entry.owed(routes):
+            ended.append(entry)
+        else:
+            rejected = entry.rejected & ~entry.done
+            remaining.append((*entry.key, encode_bits(entry.done), encode_bits(rejected)))
     update = (
         f"UPDATE {TABLE} SET done = its_done, rejected = its_rejected"
         " FROM unnest($1::bytea[], $2::bigint[], $3::bytea[], $4::bytea[])"
@@ -256,7 +303,16 @@ def lost(store: str) -> Operation[list[WatchedEntry]]:
 def send_again(
     entries: Sequence[WatchedEntry], routes: Mapping[int, Route], now_ms: int
 ) -> Operation[None]:
-    """Put the messages that these entries still owe back into the waiting table, unless expired."""
+    """Put the messages that these lost entries still owe back at their places among the rows."""
+    yield from put_back([(it, it.owed(routes)) for it in entries], now_ms, keep_places=True)
+    unconfirm = f"UPDATE {TABLE} SET store = '' WHERE {_THESE}"
+    yield from together(for_rows(unconfirm, [entry.key for entry in entries]))
+
+
+def put_back(
+    messages: Sequence[tuple[WatchedEntry, Bitmap]], now_ms: int, *, keep_places: bool
+) -> Operation[None]:
+    """Put some messages of each entry back into the waiting table, unless they have expired."""
     columns = "route, count, expires_ms, due_ms, first_number, id, data_key, body"
     # With `attempts` 1, the relay keeps the row's sequence numbers, and marks the batch as resent.
     values = f"1, 0, count - its_messages, its_bits, {columns}"
@@ -268,16 +324,17 @@ def send_again(
         "  AND w.unsettled = its_bits)"
     )
     named = f"attempts, receipts, settled, unsettled, {columns}"
-    owed = [(*it.key, (bits := it.owed(routes)).bit_count(), encode_bits(bits)) for it in entries]
+    owed = [(*entry.key, bits.bit_count(), encode_bits(bits)) for entry, bits in messages]
     # A row gets its former `seq` back, so that it is sent before the messages that were added
     # later. After a move to another database, that number may be taken, and the row gets a new one.
     in_place = f"(seq, {named}){KEEP_GIVEN_SEQ} SELECT added, {values}{rows} ON CONFLICT DO NOTHING"
     at_end = f"({named}) SELECT {values}{rows} ORDER BY added"
-    for insert in (in_place, at_end):
+    for insert in (in_place, at_end) if keep_places else (at_end,):
         yield from together(for_rows(f"INSERT INTO {_WAITING} {insert}", owed))
     yield from kept_payloads.restore_keys(now_ms)
-    unconfirm = f"UPDATE {TABLE} SET store = '' WHERE {_THESE}"
-    yield from together(for_rows(unconfirm, [entry.key for entry in entries]))
+    # Otherwise an old entry could reach its limit before the broker has confirmed it again.
+    renew = f"UPDATE {TABLE} SET since_ms = {now_ms:d} WHERE since_ms < {now_ms:d} AND {_THESE}"
+    yield from together(for_rows(renew, [entry.key for entry, _ in messages]))
 
 
 # --- entries whose receipts don't come ----------------------------------------------------------
@@ -297,20 +354,16 @@ def kept_until_ms() -> Operation[int]:
     """Return when the last kept payload ends, or 0 if a payload is kept for another reason."""
     ((payloads, entries, latest_ms),) = yield Sql(
         f"SELECT count(*), count(e.id), max(e.since_ms) FROM {kept_payloads.TABLE} k"
-        f" LEFT JOIN {TABLE} e ON e.id = k.id AND e.route = k.route"
+        f" LEFT JOIN {TABLE} e ON e.id = k.id AND e.route = k.route AND NOT {_IS_REJECTED}"
     )
     return int(latest_ms + WATCHED_FOR * 1000) if payloads == entries > 0 else 0
 
 
 def count_unanswered() -> Operation[int]:
     """Return how many confirmed messages are kept because they lack a receipt."""
-    if not (yield from is_usable()):
+    if not (yield from is_usable(to_write=False)):
         return 0
-    rows = yield Sql(
-        "SELECT id, receivers, routing_key FROM ciphermq_outbox_route"
-        f" WHERE id IN (SELECT route FROM {TABLE})"
-    )
-    routes = {number: Route(names.split(","), "", queue) for number, names, queue in rows}
+    routes = yield from read_routes()
     entries = yield from _read("store <> ''")
     return sum(entry.unanswered(routes).bit_count() for entry in entries)
 
@@ -331,14 +384,12 @@ def obsolete(now_ms: int) -> Operation[list[WatchedEntry]]:
 
 
 class WatchedTotals(NamedTuple):
-    """The totals of a route's confirmed entries."""
+    """The totals of a route's confirmed entries that have no rejected message."""
 
     route: int
     rows: int
     size: int
     oldest_ms: int
-    silent_since_ms: int | None
-    """The time of the oldest entry that has no rejection, or None if there is no such entry."""
 
     @classmethod
     def from_row(cls, row: tuple[Any, ...]) -> Self:
@@ -354,9 +405,8 @@ class WatchedTotals(NamedTuple):
 def read_totals() -> Operation[list[WatchedTotals]]:
     """Return the totals of each route that has confirmed entries."""
     rows = yield Sql(
-        "SELECT route, count(*), sum(size)::bigint, min(since_ms),"
-        " min(CASE WHEN length(rejected) = 0 THEN since_ms END)"
-        f" FROM {TABLE} WHERE store <> '' GROUP BY route"
+        "SELECT route, count(*), sum(size)::bigint, min(since_ms)"
+        f" FROM {TABLE} WHERE {_IS_LIMITED} GROUP BY route"
     )
     return list(map(WatchedTotals.from_row, rows))
 
@@ -364,7 +414,7 @@ def read_totals() -> Operation[list[WatchedTotals]]:
 def over_limit(totals: WatchedTotals, now_ms: int) -> Operation[list[WatchedEntry]]:
     """Return the next of a route's oldest entries that exceed a limit."""
     found = []
-    oldest = f"route = $1::bigint AND store <> '' ORDER BY since_ms, id LIMIT {PAGE}"
+    oldest = f"route = $1::bigint AND {_IS_LIMITED} ORDER BY since_ms, id LIMIT {PAGE}"
     for entry in (yield from _read(oldest, totals.route)):
         if not totals._replace(oldest_ms=entry.since_ms).is_over_limit(now_ms):
             break

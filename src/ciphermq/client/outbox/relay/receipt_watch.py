@@ -118,6 +118,8 @@ class ReceiptWatch:
     @property
     def is_sweep_due(self) -> bool:
         """Whether it is time for `sweep`, which must not miss a receipt that has long been sent."""
+        if self._context.connection.current is None:
+            return False  # the broker may be down because it has lost the oldest rows
         is_due = self._tables.reader.has_watched and self._loop.time() >= self._sweep_at
         return is_due and self._tracker.has_read_backlog and not self.must_compare_store
 
@@ -153,7 +155,7 @@ class ReceiptWatch:
         now, names = self._loop.time(), self._receivers(totals.route)
         heard_at = self._tracker.quiet.heard_at
         silent = [it for it in names if now - heard_at.get(it, -math.inf) >= WATCHED_SILENCE]
-        waited = (at_ms - (totals.silent_since_ms or at_ms)) / 1000
+        waited = (at_ms - totals.oldest_ms) / 1000
         is_news = now - self._warned_at.get(totals.route, -math.inf) >= _REPEAT_AFTER
         if silent and waited >= WATCHED_SILENCE and is_news:
             self._warned_at[totals.route] = now
