@@ -179,7 +179,7 @@ async def test_the_oldest_messages_are_forgotten_at_a_limit(
 
 
 async def test_a_program_that_only_drains_collects_its_receipts(
-    broker: Broker, alice: Client, bob: Client, inbox: Inbox, make_outbox: MakeOutbox
+    broker: Broker, join: Join, alice: Client, bob: Client, inbox: Inbox, make_outbox: MakeOutbox
 ) -> None:
     stored = make_outbox()
     for _ in range(3):
@@ -190,7 +190,9 @@ async def test_a_program_that_only_drains_collects_its_receipts(
     await bob.close()  # this waits for the receipts
     assert await alice.drain(stored.outbox, limit=TIMEOUT) == 0
     assert watched(stored) == (0, 0)
-    await broker.reaches(receipt_queue(stored), 0, 0)
+    assert broker.engine.queue(receipt_queue(stored)) is None  # the Outbox may never run again
+    await leave_receipts(alice, await join("bob"), stored)
+    await broker.reaches(receipt_queue(stored), 1, 0)
 
 
 @pytest.mark.parametrize("has_rule", [True, False])

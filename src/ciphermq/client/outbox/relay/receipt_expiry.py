@@ -5,19 +5,22 @@ Outbox only once. So an Outbox without explicit `receipts` gives its queue of re
 live. The broker deletes expired receipts, and makes no dead letters of them. Such an Outbox resends
 nothing because a receipt is missing, so it doesn't matter that one has expired.
 
-The queues themselves count against the broker's limit too. So a new Outbox deletes abandoned queues
-of the same client. The time to live marks those queues, so a service's queue is never deleted.
+The queues themselves count against the broker's limit too. So a relay that ends with all its
+receipts deletes its queue, and a new Outbox deletes the abandoned queues of the same client. The
+time to live marks those queues, so a service's queue is never deleted.
 """
 
 from __future__ import annotations
 
+import asyncio
 from contextlib import suppress
 from typing import Final
 
 from ciphermq._common import limits
 from ciphermq.client import queue_properties
+from ciphermq.client.database.operations import Operation, Sql
 from ciphermq.client.outbox.relay.relay_receipts import RelayClient
-from ciphermq.errors import NotFound, PreconditionFailed
+from ciphermq.errors import CipherMQError, NotFound, PreconditionFailed
 from ciphermq.protocol import ids
 from ciphermq.protocol.cmq2 import frames
 
@@ -28,6 +31,9 @@ has waited half as long, a new Outbox of the same client may delete its queue.
 
 _DELETED_TOGETHER: Final = 10
 """How many queues one new Outbox deletes at most, since its first message waits for that."""
+
+_DELETE_TIMEOUT: Final = 1.0
+"""How long a closing relay waits for the deletion of its own queue."""
 
 
 async def limit_receipts(client: RelayClient, queue: str) -> None:
@@ -54,3 +60,17 @@ async def limit_receipts(client: RelayClient, queue: str) -> None:
     for name in sorted(abandoned)[:_DELETED_TOGETHER]:
         with suppress(NotFound, PreconditionFailed):  # another process was quicker, or reads it
             await context.request(frames.Delete, queue=name, if_unused=True)
+
+
+def may_get_receipts() -> Operation[bool]:
+    """Return whether the Outbox has any message for which a receipt could still matter."""
+    tables = "watched", "waiting", "failed", "outcome"
+    checks = (f"EXISTS (SELECT 1 FROM ciphermq_outbox_{table})" for table in tables)  # noqa: S608
+    return bool((yield Sql(f"SELECT 1 WHERE {' OR '.join(checks)}")))
+
+
+async def delete_own_queue(client: RelayClient, queue: str) -> None:
+    """Try to delete the queue of an Outbox that awaits no receipt. The next relay declares it."""
+    with suppress(CipherMQError, TimeoutError), client.context.store.removing(queue=queue):
+        async with asyncio.timeout(_DELETE_TIMEOUT):
+            await client.context.request(frames.Delete, queue=queue, if_unused=True)

@@ -11,7 +11,7 @@ from ciphermq._common.clock import now_ms
 from ciphermq._common.telemetry import get_logger
 from ciphermq.client.database.operations import Operation
 from ciphermq.client.outbox import watched_rows
-from ciphermq.client.outbox.relay.receipt_expiry import limit_receipts
+from ciphermq.client.outbox.relay import receipt_expiry
 from ciphermq.client.outbox.relay.relay_parts import RelayParts
 from ciphermq.client.outbox.relay.relay_receipts import ReceiptTracker
 from ciphermq.client.outbox.resending import Receipts, ResendSchedule
@@ -74,7 +74,7 @@ class ReceiptWatch:
                 if ids.group_owner(name) is None:  # a group's members log their own refusals
                     await self._check_access(name)
             if must_limit:
-                await limit_receipts(self._parts.client, self._tracker.queue)
+                await receipt_expiry.limit_receipts(self._parts.client, self._tracker.queue)
 
     async def _check_access(self, receiver: str) -> None:
         queue = f"queue:{self._tracker.queue}"
@@ -88,6 +88,15 @@ class ReceiptWatch:
                 receiver=receiver,
                 rule=answer.get("rule"),
             )
+
+    async def finish(self) -> None:
+        """Delete the queue of receipts if it has no further use, since this may be the last run."""
+        is_connected = self._context.connection.current is not None
+        if self._parts.policy is not None or not (is_connected and self._tables.reader.has_watched):
+            return
+        if not await self._read(receipt_expiry.may_get_receipts()):
+            await self._tracker.close()
+            await receipt_expiry.delete_own_queue(self._parts.client, self._tracker.queue)
 
     # --- a broker's loss --------------------------------------------------------------------------
 
