@@ -72,6 +72,7 @@ PRINTED = {
     "An Outbox without explicit receipts": (
         "WATCHED_FOR", "WATCHED_ROWS", "WATCHED_BYTES", "WATCHED_SILENCE", "UNCOLLECTED_RECEIPTS",
     ),
+    "The command `send`": ("SENT_REMEMBERED", "LONGEST_JSON_LINE"),
     "Messages": (
         "MAX_PAYLOAD", "PAYLOAD_IN_MEMORY", "MAX_TRANSIENT_PAYLOAD", "MAX_HEADERS",
         "MAX_PROPERTIES", "MAX_RECEIVERS", "MAX_BATCH_MESSAGES", "MAX_NAME", "MAX_CLIENT_ID",

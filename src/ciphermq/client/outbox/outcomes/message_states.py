@@ -15,7 +15,7 @@ from ciphermq.client.database.operations import Operation, Rows, Sql
 from ciphermq.client.outbox import row_states
 from ciphermq.client.outbox.order import key_order
 from ciphermq.client.outbox.outcomes.remainders import decode_bits
-from ciphermq.protocol import ids
+from ciphermq.protocol import bitmap, ids
 
 # ruff: noqa: S608 - only constants are put into statements
 
@@ -90,7 +90,7 @@ class MessageCopies:
 
     @classmethod
     def from_rows(cls, rows: Rows, index: int) -> Self:
-        """Decode the rows of the statement in `state`, for the message with this `index`.
+        """Decode the rows of the statement in `states`, for the message with this `index`.
 
         Each row has a bitmap of messages. What its other columns mean depends on its kind::
 
@@ -117,7 +117,13 @@ class MessageCopies:
 def state(message_id: str) -> Operation[MessageState]:
     """Return the state of a message, as `Outbox.state` describes."""
     base, index = ids.parse_message_id(message_id)
-    # A relay may be moving the message between tables, so read all of them in one statement.
+    (found,) = yield from states(base, 1 << index)
+    return found
+
+
+def states(base: bytes, bits: bitmap.Bitmap) -> Operation[list[MessageState]]:
+    """Return the states of the messages `bits` of the row `base`."""
+    # A relay may be moving a message between tables, so read all of them in one statement.
     rows = yield Sql(
         f"SELECT CASE WHEN receipts >= {key_order.HELD} THEN 'held' ELSE 'owed' END, unsettled,"
         # A parked job counts as sent, because it only waits for its time, like one at the broker.
@@ -132,7 +138,10 @@ def state(message_id: str) -> Operation[MessageState]:
         " FROM ciphermq_outbox_outcome o WHERE o.id = $1::bytea",
         base,
     )
-    return state_of(ids.message_id(base, index), MessageCopies.from_rows(rows, index))
+    return [
+        state_of(ids.message_id(base, index), MessageCopies.from_rows(rows, index))
+        for index in bitmap.indices(bits)
+    ]
 
 
 def state_of(message_id: str, copies: MessageCopies) -> MessageState:
