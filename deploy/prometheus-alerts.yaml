@@ -149,7 +149,7 @@ groups:
         expr: ciphermq_rabbitmq_policy_hazard{effect="loss"} > 0
         labels: {severity: critical}
         annotations:
-          runbook: docs/extensions/cluster-behaviour.md#rabbitmqs-policies
+          runbook: docs/extensions/cluster.md#rabbitmqs-policies
           summary: "{{ $labels.key }} in RabbitMQ's {{ $labels.kind }} {{ $labels.policy }} can lose confirmed messages"
           action: "Remove the key from the policy. `ciphermq config check` names the queues."
       - alert: CipherMQPolicyInterferes
@@ -159,7 +159,7 @@ groups:
           unless ciphermq_rabbitmq_policy_hazard{effect="loss"} > 0
         labels: {severity: warning}
         annotations:
-          runbook: docs/extensions/cluster-behaviour.md#rabbitmqs-policies
+          runbook: docs/extensions/cluster.md#rabbitmqs-policies
           summary: "{{ $labels.key }} in RabbitMQ's {{ $labels.kind }} {{ $labels.policy }} is a risk: {{ $labels.effect }}"
           action: "Remove the key from the policy. `ciphermq config check` says what it does."
       - alert: CipherMQPoliciesUnreadable
@@ -167,7 +167,7 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
-          runbook: docs/extensions/cluster-behaviour.md#rabbitmqs-policies
+          runbook: docs/extensions/cluster.md#rabbitmqs-policies
           summary: "The server at {{ $labels.instance }} can't read RabbitMQ's policies"
           action: "A policy that loses messages would go unnoticed. `ciphermq config check` says why."
       - alert: CipherMQQueueRecreated
@@ -178,14 +178,14 @@ groups:
           or (ciphermq_queues_recreated_total > 0 and ciphermq_uptime_seconds < 3600)
         labels: {severity: critical}
         annotations:
-          runbook: docs/extensions/cluster-behaviour.md#when-something-is-wrong
+          runbook: docs/extensions/cluster.md#when-something-is-wrong
           summary: "A queue was gone from RabbitMQ, and its messages are lost"
           action: "The log of {{ $labels.instance }} names it. Find who deleted it, or a policy with `expires`."
       - alert: CipherMQSilentReplica
         expr: increase(ciphermq_silent_replicas_total[1h]) > 0
         labels: {severity: warning}
         annotations:
-          runbook: docs/extensions/cluster-behaviour.md#after-a-full-disk
+          runbook: docs/extensions/cluster.md#after-a-full-disk
           summary: "A RabbitMQ node did not deliver a queue to {{ $labels.instance }}"
           action: "The server's log names the node. Free space on its disk, and restart it."
       - alert: CipherMQDatabaseUnavailable
@@ -193,7 +193,7 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations:
-          runbook: docs/extensions/cluster-behaviour.md#when-postgresql-is-down
+          runbook: docs/extensions/cluster.md#when-postgresql-is-down
           summary: "PostgreSQL is unreachable or read-only for {{ $labels.instance }}"
           action: "New keys, declarations and large payloads wait. Start it, or promote a standby."
 

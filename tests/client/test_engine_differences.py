@@ -16,7 +16,7 @@ pytestmark = [pytest.mark.both_engines, pytest.mark.extended]
 
 
 def test_every_difference_that_a_test_names_is_in_the_table() -> None:
-    page = (DOCS / "extensions/cluster-behaviour.md").read_text()
+    page = (DOCS / "extensions/cluster.md").read_text()
     table = page.partition("\n## What differs from one broker\n")[2].partition("\n## ")[0]
     rows = set(re.findall(r"^\| (.+?) \|", table, re.MULTILINE))
     named = {

@@ -5,6 +5,21 @@ server takes part. After each fault, the trial counts the numbers that were hand
 time after a higher one: an Inbox would drop duplicates, but not these.
 
 As root, in ``tests``: ``python -m cluster.faults.lock_trial [FAULT …]``
+
+The lock is an exclusive queue, in its most favourable form: the holder has a single consumer with a
+prefetch of 16, on the lock's connection. These are the messages out of order in one run of each
+fault, with RabbitMQ 3.10, ``pause_minority`` and ``net_ticktime = 10``, on a busy machine with two
+cores. Newer versions of RabbitMQ were not tried.
+
+- The holder is stopped, killed or frozen: 0. A standby took over.
+- The holder's node is killed and restarted, or is cut off for 25 s: 16. RabbitMQ went on counting
+  the dead consumer, and the lock's only holder later received one prefetch after a newer message.
+- Two nodes can't reach each other for 25 s: 463. In two of three such partitions, RabbitMQ gave the
+  lock to two connections, which both went on consuming after the partition had ended.
+
+A standby can't simply wait until RabbitMQ counts no consumer: such a standby was still waiting two
+minutes after a node was killed. The count doesn't reveal a second holder either, since both holders
+were told that the queue had no consumer.
 """
 
 from __future__ import annotations

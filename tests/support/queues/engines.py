@@ -6,7 +6,7 @@ passes the fixture on: ``running_broker(deployment, on=engine)``.
 
 ``@pytest.mark.differs("order")``
     Only on the embedded engine, because of this row of the table "What differs from one broker" in
-    docs/extensions/cluster-behaviour.md. If only one assertion differs, ask
+    docs/extensions/cluster.md. If only one assertion differs, ask
     ``broker.differs("order")``.
 ``@pytest.mark.embedded_only("why")``
     The test looks into the embedded engine, or its subject is not the engine. `client_only` and

@@ -5,6 +5,10 @@ publishing to the queue. But they keep publishing until they hear of the fence. 
 arrive between the decision and the deletion. The probe consumes from the queue until it is deleted,
 and so receives such a batch. The queue is then declared again, the batch is put back, and the
 client is told that the queue was not empty.
+
+A message or dead letter that arrives in the milliseconds of the deletion can still be lost or
+duplicated. And ``if_unused`` can miss a consumer whose server is disconnected from RabbitMQ, or has
+briefly paused its reading.
 """
 
 from __future__ import annotations

@@ -8,6 +8,9 @@ ones.
 A repair only ever creates things. While it does, it holds the lock on the object's row in
 PostgreSQL. So it can't bring back something that another server is deleting, and only one server
 reports each loss. See `topology_locks`.
+
+If one of the servers' internal queues is deleted before a server first uses it, its delayed or
+expired messages are lost without an alert.
 """
 
 from __future__ import annotations

@@ -4,6 +4,11 @@ A quorum queue's arguments can't be changed over AMQP, and replacing a queue wou
 confirmed messages. So RabbitMQ keeps the limits of the original declaration. An update can lower a
 limit, but can't raise it above the declared value. The servers enforce the lowered limits
 themselves.
+
+These limits are approximate. Concurrent senders can each exceed `max_messages` by a batch, and
+`max_bytes` is estimated. Neither limit applies to delayed messages, dead letters or redrives. No
+message older than `ttl_ms` is delivered, but a message from before the update becomes a dead letter
+only when a server reads it.
 """
 
 from __future__ import annotations

@@ -16,4 +16,9 @@ is complete, the note says that it is under way, and each start continues it.
 `to_journal` moves the queues from RabbitMQ back to a server's journal. It leaves the emptied queues
 in RabbitMQ, because they may hold unacked messages that are not visible yet. If such messages turn
 up, the server warns of them at its start, and another move fetches them.
+
+The smallest queues move first. Delayed messages move last, and keep their due times. A queue that
+is still being moved can't be deleted, purged or redriven. A reversed move keeps each queue's order,
+unless the move is stuck for 15 seconds, or the server was killed and started with the former
+engine. The messages that had already moved then return to the end of their queue.
 """

@@ -9,6 +9,10 @@ backtracking, so a client could stall the server with a queue's name. Instead, R
 where each policy is in force. A policy that matches no queue or exchange yet is reported too,
 because a client or a server may declare a matching one at any time. Such a policy is left out only
 if a policy of higher priority always overrides it.
+
+A count of 0 affected queues doesn't prove that a policy is harmless. The count misses queues that
+``expires`` has already deleted, and is 0 for an operator policy if RabbitMQ's statistics are
+disabled.
 """
 
 from __future__ import annotations

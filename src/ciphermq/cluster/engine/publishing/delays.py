@@ -5,6 +5,14 @@ Instead there is a queue for each of the times 1, 2, 4 … seconds. A batch wait
 the longest time that ends before the batch is due. It then expires into the queue `DUE`, and a
 server forwards it to the next delay queue or, in the last second, to its destination. The server
 that reads the batch from its destination queue holds it back for the rest of that second.
+
+A batch whose destination no longer exists when it is due is dropped.
+
+The delays depend on RabbitMQ's dead-lettering, which can stop for good after repeated changes of a
+queue's replicas. The notes of RabbitMQ 4.3.3 list a fix, but that code is unchanged up to 4.3.5.
+The internal queues lack ``x-consumer-disconnected-timeout``, so RabbitMQ 4.3 keeps their deliveries
+to a lost node for 60 seconds. Only a policy can end that wait, because ``rabbitmq.conf`` refuses
+the value 0.
 """
 
 from __future__ import annotations
