@@ -69,7 +69,7 @@ class Site:
         after_line: Callable[[], object] = lambda: None,
         lines: str = "",
         destinations: Destinations = DESTINATIONS,
-        **options: bool,
+        **options: Any,
     ) -> list[str]:
         """Run a sender, and return the lines that are new to the receiver."""
         known = len(self._received)
@@ -101,9 +101,9 @@ class Site:
             return
 
     @asynccontextmanager
-    async def following(self) -> AsyncIterator[Callable[[], Any]]:
+    async def following(self, **options: Any) -> AsyncIterator[Callable[[], Any]]:
         """Follow the file. Yield a function that waits until the receiver has the last line."""
-        task = asyncio.create_task(self.run(follows=True))
+        task = asyncio.create_task(self.run(follows=True, **options))
 
         async def caught_up() -> None:
             await until_async(lambda: task.done() or len(self._received) >= len(self.written))
@@ -191,6 +191,59 @@ async def test_a_followed_file_that_is_moved_away_is_read_to_its_end(site: Site)
         site.append("three")
         await caught_up()
     assert site.received == site.written
+
+
+@pytest.mark.posix
+async def test_a_followed_link_leads_to_each_of_its_targets(site: Site) -> None:
+    link = site.folder / "current"
+    link.symlink_to(site.name)
+    site.append("first")
+    async with site.following(link=str(link)) as caught_up:
+        await caught_up()
+        for name in ("monday.log", "tuesday.log", "app.log", "monday.log"):
+            site.append(f"last before {name}")
+            site.name = name
+            site.append(f"first in {name}")
+            link.unlink()
+            link.symlink_to(name)
+            await caught_up()
+    site.append("written while no sender runs")
+    site.name = "wednesday.log"
+    site.append("last")
+    link.unlink()
+    link.symlink_to(site.name)
+    async with site.following(link=str(link)) as caught_up:
+        await caught_up()
+    assert site.received == site.written
+
+
+@pytest.mark.posix
+@pytest.mark.parametrize("hole", [1, 5000, MAX_V1_TEXT + 9, 2**20 - 2, 2**21 + 5])
+async def test_a_truncation_under_a_writer_without_append_mode_loses_no_line(
+    site: Site, hole: int
+) -> None:
+    site.append("first")
+    await site.run()
+    for number in range(3):
+        rotate(site.path, "copytruncate")
+        os.truncate(site.path, hole + number * 100)
+        site.append(f"order {number}", "\0 stays")
+        await site.kill_after(1 + number)
+    await site.run()
+    assert site.received == site.written
+    assert not site.events["split_line"]
+
+
+async def test_unsent_lines_under_an_unknown_name_stop_the_sender(site: Site) -> None:
+    site.append("one")
+    await site.run()
+    site.append("two")
+    system.replace(site.path, site.folder / "app.1.log")
+    site.append("three")
+    with pytest.raises(StoreError, match=r"app\.1\.log, which has unsent lines"):
+        await site.run()
+    system.replace(site.folder / "app.1.log", site.folder / "app.log.1")
+    assert await site.run() == ["two", "three"]
 
 
 async def test_a_rotated_file_is_followed_until_its_successor_has_data(site: Site) -> None:

@@ -10,8 +10,8 @@ import asyncio
 import hmac
 import os
 import zlib
-from collections.abc import AsyncGenerator
-from contextlib import aclosing, closing, suppress
+from collections.abc import AsyncGenerator, Callable
+from contextlib import ExitStack, aclosing, closing, suppress
 from pathlib import Path
 from typing import Final
 
@@ -19,7 +19,7 @@ from ciphermq._common import limits
 from ciphermq.cli.messages.input_search import follow_move, follow_rotation
 from ciphermq.errors import StoreError, UsageError
 from ciphermq.v1.cli.log_file import QUIET, TAIL, LogFile
-from ciphermq.v1.cli.portion import Portion, split_lines
+from ciphermq.v1.cli.portion import Portion, is_hole, split_lines
 from ciphermq.v1.cli.position import Destinations, Position, PositionFiles, Progress
 from ciphermq.v1.cli.rotations import POLL, LogFiles, first_line_digest, list_rotated
 from ciphermq.v1.cli.texts import check_encoding, report_missing_lines
@@ -35,6 +35,10 @@ class _FilesChanged(Exception):
     """The input was rotated or truncated, so the position's file must be found again."""
 
 
+class _LinkChanged(Exception):
+    """The followed file was sent to its end, and the user's name for it leads to another file."""
+
+
 class FileLines:
     """The unsent lines of one file, as `ResumableInput` describes them."""
 
@@ -47,12 +51,15 @@ class FileLines:
         follows: bool = False,
         again: bool = False,
         selected: LineRanges = ALL_LINES,
+        link: str = "",
     ) -> None:
         """Prepare to read the file at the real path `path`. The caller holds its position's lock.
 
         With `again`, an input that is finished or gone is sent from its start. With `selected`,
         only one file is read, because line numbers don't apply to the file after a rotation.
+        `link` is a followed path that leads to `path` through a symbolic link, which may change.
         """
+        self._link = link
         self._follows = follows
         self._name = path
         self._path = Path(path)
@@ -168,6 +175,38 @@ class FileLines:
 
     async def portions(self) -> AsyncGenerator[dict[int, Text]]:
         """Yield the unsent lines by their numbers. Raises `StoreError` if their file is gone."""
+        with ExitStack() as lock:
+            # A link may have changed since the last run, and its former target comes first.
+            name = self._positions.last_target(self._link) or self._name
+            while True:
+                await self._turn_to(name, lock)
+                with suppress(_LinkChanged):
+                    async with aclosing(self._portions_across_rotations()) as portions:
+                        async for portion in portions:
+                            yield portion
+                    return
+                self._at.link, self._again = "", False
+                self._save()
+                name = os.path.realpath(self._link)  # noqa: ASYNC240 - it reads no content
+
+    async def _turn_to(self, name: str, lock: ExitStack) -> None:
+        """Make the file at the real path `name` the input. `lock` then holds its position."""
+        if name != self._name:
+            lock.close()
+            lock.enter_context(self._positions.locked(name))
+            self._name, self._path = name, Path(name)
+            self._say("following", f"Following {name}", path=name)
+            await self.begin(self._at.destinations)
+        if self._at.link != self._link:
+            self._at.link = self._link
+            self._save()
+
+    def _has_link_changed(self) -> bool:
+        """Return whether a symbolic link in the followed path now leads to another file."""
+        is_file = os.path.isfile(self._link)  # noqa: PTH113 - it never raises
+        return is_file and os.path.realpath(self._link) != self._name
+
+    async def _portions_across_rotations(self) -> AsyncGenerator[dict[int, Text]]:
         is_first = True
         while True:
             with closing(LogFiles(self._path, self._at)) as found, suppress(_FilesChanged):
@@ -185,6 +224,8 @@ class FileLines:
                             yield portion
                 if not self._follows:
                     return
+                if self._has_link_changed():
+                    raise _LinkChanged
             await asyncio.sleep(POLL)
 
     async def _locate(self, found: LogFiles) -> tuple[list[LogFile], bool]:
@@ -204,6 +245,12 @@ class FileLines:
                 )
             self._start_afresh(at.destinations)
             raise _FilesChanged
+        if not files and (renamed := await found.renamed_with_unsent_lines()):
+            raise StoreError(
+                f"{self._name} was renamed to {renamed.name}, which has unsent lines, and is not "
+                f"a rotated file's name. Rename it to {self._path.name}.1. Or add --again to leave "
+                "those lines out"
+            )
         if self._selected is not ALL_LINES:
             if is_unfinished or (files and not files[0].is_rotated):
                 return files[:1], True
@@ -237,6 +284,7 @@ class FileLines:
         at = self._at
         while True:
             has_successor = any(later.read(0, 1) for later in found.after(file))
+            is_left = self._has_link_changed()
             before = file.status()
             data = self._read_on(file, is_new=is_new)
             status, is_quiet = file.status(), file.idle_seconds() >= QUIET
@@ -245,8 +293,9 @@ class FileLines:
             if is_gone and not found.is_gone(file):
                 raise _FilesChanged
             # A writer may go on in a rotated file until it opens the new one.
-            is_complete = is_quiet and (is_gone or has_successor or not self._follows)
-            lines = split_lines(data, is_complete=is_complete)
+            is_complete = is_quiet and (is_gone or is_left or has_successor or not self._follows)
+            is_first_line = is_new or not at.offset or is_hole(at, self._tail)
+            lines = split_lines(data, is_complete=is_complete, is_first_line=is_first_line)
             if lines and is_new:
                 self._enter(found, file, data)
             if lines and self._last_selected is not None:
@@ -263,10 +312,14 @@ class FileLines:
             if not data and is_old and is_complete and not await found.may_still_be_copied(file):
                 self._leave(is_new=is_new, is_gone=is_gone)
                 return []
+            if not data and is_left and is_complete and not is_old:
+                at.progress = at.progress if is_new else Progress.FINISHED
+                self._save()
+                raise _LinkChanged
             self.save()
             await asyncio.sleep(POLL)
             if self._follows and not is_old:
-                await _wait_for_change(file, before)
+                await _wait_for_change(file, before, self._has_link_changed)
 
     def _leave(self, *, is_new: bool, is_gone: bool) -> None:
         """Record that a rotated file has no more lines."""
@@ -313,6 +366,8 @@ class FileLines:
 
     @property
     def _is_within_line(self) -> bool:
+        if is_hole(self._at, self._tail):
+            return False
         return self._tail[-1:] not in (b"", b"\n")
 
     def _begin_portion(self, file: LogFile, lines: list[bytes]) -> dict[int, Text]:
@@ -348,9 +403,11 @@ class FileLines:
             self._note_problem("bad_line", problem, number=number)
 
 
-async def _wait_for_change(file: LogFile, seen: os.stat_result) -> None:
+async def _wait_for_change(
+    file: LogFile, seen: os.stat_result, has_link_changed: Callable[[], bool]
+) -> None:
     """Wait until the input is written or renamed. That costs less than listing its folder."""
-    while file.is_at_its_path():
+    while file.is_at_its_path() and not has_link_changed():
         status = file.status()
         if (status.st_size, status.st_mtime_ns) != (seen.st_size, seen.st_mtime_ns):
             return

@@ -19,12 +19,23 @@ _LONGEST_LINE: Final = len(codecs.BOM_UTF8) + MAX_V1_TEXT + len(b"\r\n")
 """The most bytes in a file of a line that can be sent."""
 
 
-def split_lines(data: bytes, *, is_complete: bool) -> list[bytes]:
+def is_hole(position: Position, data: bytes) -> bool:
+    """Return whether `data`, which touches `position`, is part of zero bytes at the file's start.
+
+    After ``copytruncate``, a writer without append mode (``app > app.log``) goes on at its old
+    offset. The file then begins with a hole of zero bytes, which is no part of its first line.
+    """
+    return not (position.lines or position.is_in_long_line or data.strip(b"\0"))
+
+
+def split_lines(data: bytes, *, is_complete: bool, is_first_line: bool) -> list[bytes]:
     """Return a portion of the lines in `data`, with their ends.
 
     A line without its end is returned only alone, and only if it is too long for a message or
-    nothing more will be written.
+    nothing more will be written. A hole before the first line is returned alone too.
     """
+    if is_first_line and data.startswith(b"\0"):
+        return [data[: len(data) - len(data.lstrip(b"\0"))]]
     lines = list(islice(io.BytesIO(data), PORTION))
     takes_open_line = len(lines) == 1 and (is_complete or len(data) > _LONGEST_LINE)
     if lines and not lines[-1].endswith(b"\n") and not takes_open_line:
@@ -58,7 +69,9 @@ class Portion:
             offset += len(line)
         self.end = offset
         """The offset after the last line."""
-        if is_within_line and (position.is_in_long_line or lines[0] in (b"\n", b"\r\n")):
+        self._is_hole = not is_within_line and is_hole(position, lines[0])
+        has_no_rest = position.is_in_long_line or lines[0] in (b"\n", b"\r\n")
+        if self._is_hole or (is_within_line and has_no_rest):
             self.texts.pop(position.lines + 1, None)
             self._faults.pop(position.lines + 1, None)
 
@@ -77,7 +90,7 @@ class Portion:
         at.offset += len(data)
         at.lines += data.count(b"\n")
         is_long = at.is_in_long_line or len(data) > MAX_V1_TEXT
-        at.is_in_long_line = is_long and not data.endswith(b"\n")
+        at.is_in_long_line = is_long and not (self._is_hole or data.endswith(b"\n"))
         return data, {number: fault for number, fault in self._faults.items() if number <= last}
 
 

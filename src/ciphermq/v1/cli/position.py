@@ -62,6 +62,8 @@ class Position(msgspec.Struct, kw_only=True):
     destinations: Destinations
     path: str = ""
     relative_path: str = ""
+    link: str = ""
+    """The path with a symbolic link through which the file is being followed, if any."""
     key: str = msgspec.field(default_factory=lambda: secrets.token_hex(32))
     progress: Progress = Progress.UNFINISHED
     offset: int = 0
@@ -142,6 +144,18 @@ class PositionFiles:
         """Return the positions that runs without ``--lines`` use."""
         return PositionFiles(self._config)
 
+    def last_target(self, link: str) -> str | None:
+        """Return the file that was last followed through `link`, or None."""
+        targets = (each.path for each in self._all() if each.link == link)
+        return next(targets, None) if link else None
+
+    def _all(self) -> Iterator[Position]:
+        for file in matching(self.folder, "*.position"):
+            with suppress(StoreError):  # a damaged position stops only its own input
+                each = _read(file)
+                if file == self._file(each.path):
+                    yield each
+
     def _file(self, path: str) -> Path:
         name = json.dumps([self._config.name, path, self._selection]).encode()
         return self.folder / f"{sha256(name).hexdigest()[:32]}.position"
@@ -153,14 +167,9 @@ class PositionFiles:
 
     def inputs(self) -> list[SentInput]:
         found = []
-        for file in matching(self.folder, "*.position"):
-            with suppress(StoreError):  # a damaged position stops only its own input
-                each = _read(file)
-                if file == self._file(each.path):
-                    relative = os.fsencode(each.relative_path)
-                    found.append(
-                        SentInput(each.path, each.offset, relative, each.inode, each.modified_ns)
-                    )
+        for each in self._all():
+            relative = os.fsencode(each.relative_path)
+            found.append(SentInput(each.path, each.offset, relative, each.inode, each.modified_ns))
         return sorted(found, key=lambda each: -each.offset)
 
     async def bytes_sent(self, path: str, former: str) -> int:

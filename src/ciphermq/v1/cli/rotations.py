@@ -10,10 +10,11 @@ from __future__ import annotations
 import asyncio
 import os
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import closing, suppress
 from pathlib import Path
 from typing import Final
 
+from ciphermq._common.presence import is_file
 from ciphermq.cli.messages.input_search import rotated_files
 from ciphermq.v1.cli.log_file import QUIET, TAIL, LogFile
 from ciphermq.v1.cli.position import Position, Progress
@@ -89,6 +90,25 @@ class LogFiles:
                 and not has_own_position(str(file.path))
             )
         ]
+
+    async def renamed_with_unsent_lines(self) -> Path | None:
+        """Return the finished file if it has grown and got a name such as ``app.1.log``, or None.
+
+        Such a name is not taken for a rotation's, because ``orders-2.csv`` may be unrelated to
+        ``orders.csv``. So the files that came after this one could not be found.
+        """
+        at = self._position
+        if at.progress is not Progress.FINISHED:
+            return None
+        with suppress(FileNotFoundError, PermissionError), os.scandir(self._path.parent) as entries:
+            for entry in entries:
+                if entry.name == self._path.name or entry.inode() != at.inode:
+                    continue
+                if is_file(Path(entry)) and entry.stat().st_size > at.offset:
+                    with closing(LogFile(Path(entry))) as file:
+                        if await file.checksum(at.checked) == (at.checked, at.checksum):
+                            return file.path
+        return None
 
     async def from_position(self) -> list[LogFile]:
         """Return the position's file and all later ones, or none if that file is not found."""
