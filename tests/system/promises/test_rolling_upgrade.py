@@ -17,6 +17,7 @@ import time
 from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import closing
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -84,6 +85,8 @@ def bill(number: str, db):
 
 @service.handler(queue="billing/jobs", senders=["billing"])
 def report(number: str, db):
+    # With this lock, the table has each key's messages in the order of their sending.
+    db.execute("SELECT pg_advisory_xact_lock(%s)", [int(number) % {KEYS}])
     db.execute(NOTE, ["reported", int(number), ciphermq.__version__])
     service.send(db, f"billing {{number}}", to="archive", key=str(int(number) % {KEYS}))
 """
@@ -205,6 +208,9 @@ def test_a_rolling_upgrade_loses_nothing_and_repeats_no_effect(system: System) -
         assert Counter(number for it, number, _ in effects if it == step) == Counter(sold)
     for sender in ("shop", "billing"):
         assert Counter(numbers("archived", sender)) == Counter(sold)
+    sent = [number for step, number, _ in effects if step == "reported"]
+    by_key = partial(sorted, key=lambda number: number % KEYS)  # stable within each key
+    assert by_key(numbers("archived", "billing")) == by_key(sent)
     assert sorted(numbers("archived", "lab")) == list(range(1, system.results + 1))
     assert set(numbers("printed", "shop")) == set(sold)  # without an Inbox: at least once
     assert len({release for *_, release in effects}) == 2
