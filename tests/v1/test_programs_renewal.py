@@ -116,3 +116,14 @@ def test_a_running_receiver_gets_the_next_crl(site: Site) -> None:
     site.terminals.run(RENEW)
     issued = (site.terminals.directory / "ciphermq/ca/crl.pem").read_bytes
     site.receiver.until(lambda: site.file("books", "crl.pem") == issued())
+
+
+def test_a_sender_refuses_a_crl_that_was_put_back(site: Site) -> None:
+    former = site.file("shop", "crl.pem")
+    site.terminals.run("ciphermq ca revoke till")
+    site.terminals.run(RENEW)
+    site.receiver.until(lambda: site.file("books", "crl.pem") != former)
+    site.deliver("first")
+    (site.terminals.directory / "elsewhere/shop/crl.pem").write_bytes(former)
+    refused = site.send("second").shows("which was seen before")
+    assert refused.screen.startswith("ciphermq: CRL")

@@ -17,7 +17,7 @@ from ciphermq._common.presence import is_file
 from ciphermq._common.telemetry import get_logger
 from ciphermq._common.telemetry.outage_log import OutageLog
 from ciphermq.client.identity import files
-from ciphermq.errors import CipherMQError
+from ciphermq.errors import CipherMQError, RevocationListStale
 from ciphermq.transport.address import SCHEME, format_address
 from ciphermq.v1.client_settings import ClientFile
 
@@ -35,7 +35,8 @@ _log = get_logger("client")
 def renewing(file: ClientFile) -> Iterator[None]:
     """Update the identity's certificate and CRL now, and then regularly until the block ends.
 
-    This does nothing if the file's certificate belongs to no identity.
+    This does nothing if the file's certificate belongs to no identity. Raises `RevocationListStale`
+    if the identity's CRL was replaced by an older one.
     """
     updates, ended = _updates_of(file), threading.Event()
     if updates is None:
@@ -61,6 +62,8 @@ def _updates_of(file: ClientFile) -> _IdentityUpdates | None:
         return None
     try:
         return _IdentityUpdates(file)
+    except RevocationListStale:
+        raise  # the program would trust revoked peers again, and get no further CRL
     except CipherMQError as error:  # the program needs only a few of the identity's files
         _log.warning("the certificate and the CRL will not be updated", reason=str(error))
         return None
@@ -75,6 +78,7 @@ class _IdentityUpdates:
         from ciphermq.client.renewal.self_renewal import SelfRenewal
 
         self._identity = Identity.load(file.tls.client_cert_path.parent)
+        _ = self._identity.verifier  # compares the CRL with the newest that was seen
         self._renewal = SelfRenewal(self._identity)
         self._url = f"{SCHEME}://{format_address((file.server_address, file.server_port))}"
         self._failures = OutageLog(_log, None, client=self._identity.name)
