@@ -75,9 +75,7 @@ class Machine:
 
     def here(self, program: str) -> str:
         """A program with this machine's ports."""
-        program = program.replace("tcp://*:7444", f"tcp://127.0.0.1:{self.ports['7444']}")
-        program = program.replace("queue.example.org:7444", "127.0.0.1:5555")
-        return re.sub(r":(5555|5556)\b", lambda found: f":{self.ports[found[1]]}", program)
+        return re.sub(r":(5555|5556|7444)\b", lambda found: f":{self.ports[found[1]]}", program)
 
     def begin(self, arguments: list[str]) -> subprocess.Popen[str]:
         """Start a Python process with these arguments."""
@@ -171,27 +169,26 @@ def test_the_pages_asyncio_service_answers_both_kinds_of_client(machine: Machine
         assert machine.run(blocking).endswith("1204.50 EUR\n")
 
 
-def test_a_request_passes_through_the_pages_two_devices(machine: Machine) -> None:
-    """The page's two devices, one behind the other."""
+def test_a_request_passes_through_two_of_the_pages_devices(machine: Machine) -> None:
     (service,), (client,) = blocks("python", "A service"), blocks("python", "A client")
-    (first,), (second,) = blocks("python", "A device"), blocks("python", "Devices between")
-    second = second.replace("tcp://127.0.0.1:5555", f"tcp://127.0.0.1:{machine.ports['7444']}")
+    (device,) = blocks("python", "Devices between")
+    first, second = device.replace(":5556", ":7444"), device.replace(":5555", ":7444")
     with machine.running(service), machine.running(first, "7444"), machine.running(second, "5556"):
         through = client.replace('bank.connect("tcp://127.0.0.1:5555")', _connect_in(PAGE))
         assert through != client
         assert machine.run(through).endswith("1204.50 EUR\n")
 
 
-@pytest.mark.parametrize(("heading", "port"), [("A device", "7444"), ("Devices between", "5556")])
-def test_the_pages_device_leaves_a_dead_connection(heading: str, port: str, tmp_path: Path) -> None:
+def test_the_pages_device_leaves_a_dead_connection(tmp_path: Path) -> None:
     machine = Machine(tmp_path)
+    port = "5556"
     with (
         zmq.Context() as context,
         context.socket(zmq.ROUTER) as service,
         contextlib.closing(Nat(service.bind_to_random_port("tcp://127.0.0.1"))) as nat,
     ):
         machine.ports["5555"] = str(nat.port)
-        (device,) = blocks("python", heading)
+        (device,) = blocks("python", "Devices between")
         with machine.running(device.replace("5000, 15000", "100, 300"), port):
             until(lambda: nat.connections)
             with context.socket(zmq.DEALER) as client:

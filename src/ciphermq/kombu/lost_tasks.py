@@ -9,6 +9,8 @@ redelivered to the same worker. Celery therefore never sees the loss, and this m
 - With `worker_cancel_long_running_tasks_on_connection_loss`, running tasks are cancelled.
 
 Only a worker imports this module.
+
+The pools ``solo`` and ``threads`` can't cancel a running task.
 """
 
 from __future__ import annotations

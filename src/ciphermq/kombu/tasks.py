@@ -13,6 +13,14 @@ Celery would send a chain's next step and the callbacks after the commit. A cras
 lose them for good, because the redelivered task is a duplicate and doesn't run again. So these
 follow-ups are added to the Outbox in the task's transaction. The exception is a follow-up that is
 an ordinary task and is too large for the Outbox: it is published after the commit.
+
+With receipts, a worker sends the receipt "rejected" for a `TransactionalTask` that has failed. It
+sends "done" for any other task that it acks, even a revoked or expired task. Workers report no
+gaps.
+
+A task that returns while a generator is suspended inside Django's `atomic` is rolled back, and
+becomes a dead letter. A call that is added to the Outbox causes no ``task-sent`` event. But if the
+result backend polls for chords, its ``celery.chord_unlock`` task is sent at once.
 """
 
 from __future__ import annotations
@@ -72,6 +80,18 @@ class TransactionalTask(Task):
     callbacks and the next step are not sent. A duplicate of a task is ignored. A task that fails is
     rolled back and becomes a dead letter. If the cause was a database outage or conflict, the task
     is requeued instead. An eager task runs in a savepoint of its caller's transaction.
+
+    An outage of the database counts no delivery attempt, but a conflict does. A task that exceeds
+    its hard `time_limit` is requeued too, whereas a `soft_time_limit` makes it fail. A retry goes
+    through the Outbox. An error in an `on_commit` hook is only logged.
+
+    A call from inside a task joins that task's open transaction, which an ordinary task must commit
+    itself. With SQLAlchemy or psycopg, even a query opens a transaction. If none is open there, the
+    call is committed at once. An errback that Celery calls directly runs in its own transaction.
+
+    A next step of over 1 MiB doesn't fit into the Outbox. If that step is an ordinary task or a
+    chord's result, it is sent after the commit, with a warning, and a crash in between loses it. If
+    it is a `TransactionalTask`, the first task fails.
 
     Sending such a task through `map`, `starmap` or `chunks` raises `UsageError`. Use a `group`
     instead.

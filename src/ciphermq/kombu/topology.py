@@ -4,6 +4,11 @@ Kombu's short-lived queues (for results, `celery inspect` and events) must disap
 program ends, even if it is killed. So each of them is a reply queue of this identity, which the
 broker deletes when it has no consumer. Its name at the broker contains a hash of Kombu's name.
 Other clients reach the queue by Kombu's name, through the exchange `SHORT_LIVED`.
+
+Queue arguments apply when a queue is created. An existing queue keeps its properties, except that a
+missing dead-letter exchange is added. Other differences are logged. A message follows the
+dead-letter exchange only once: if it fails again, it goes to ``dead.QUEUE``. An ``rpc://`` result
+queue reports zero messages and consumers unless its declaration is passive.
 """
 
 from __future__ import annotations

@@ -3,6 +3,11 @@
 TLS has already verified that a CA in the listener's `ca_file` has issued the certificate. TLS
 doesn't check for revocation, because its contexts would have to follow each new CRL, and would
 refuse the certificates of every CA whose CRL the proxy lacks.
+
+A proxy that starts while the source of key records is unavailable knows only the revocations that
+its identity has stored. It admits a certificate that only a newer CRL revokes, and logs a warning
+for each name. The first successful fetch ends that certificate's sessions. A certificate of a CA
+that is not in the identity's ``ca.crt`` is admitted by its name alone, also with a warning.
 """
 
 from __future__ import annotations

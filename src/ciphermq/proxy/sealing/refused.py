@@ -7,6 +7,17 @@ flight at a time, so that each answer can be matched to its copy.
 The proxy publishes the copies on a channel of its own, which has the highest number that the client
 doesn't use. If the client later opens a channel with that number, the proxy first closes its own
 channel, and then chooses another number.
+
+If a copy's headers don't fit in one frame, the largest are left out, and counted in
+``x-ciphermq-dropped-headers``. A message from a server-named queue is rejected instead of copied.
+
+An auto-ack consumer has no prefetch limit, so a whole backlog can be in flight. At the first
+postdated message, the proxy cancels such a consumer, copies the postdated messages in flight, and
+closes the channel. On a channel with transactions the consumer continues, and all its postdated
+messages are copied. These messages wait in memory until their copies are stored. They are lost if
+the connection ends sooner, if more than 128 MiB are waiting, or if no queue takes the copies; an
+error in the log counts them. If the clock is so slow that even the CRL looks postdated, the channel
+is closed at once, and its deliveries in flight are lost without a count.
 """
 
 from __future__ import annotations

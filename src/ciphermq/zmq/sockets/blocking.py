@@ -134,6 +134,9 @@ class BlockingSocket(BackgroundSocket):
         nothing. Another thread or a signal handler may call this to end waiting calls, which then
         raise `UsageError`.
 
+        An acknowledgement doesn't prove that the peer's application has received the message.
+        Answers to a `TlsReq` are not acknowledged.
+
         Args:
             timeout: How long to wait for a handshake and for the acknowledgements, or None to wait
                 forever.
@@ -359,6 +362,9 @@ class TlsDealer(DealerSessions, BlockingSocket):
     An error that ends a session is raised once, by the next call or at the end of the block. The
     call after that begins a new session. Messages in flight in the old session may be lost.
 
+    The first session begins at `bind` or `connect`, so the server can send first. After several
+    calls of `connect`, the socket uses one server at a time, and fails over to the next.
+
     Threads may share the socket, and a background thread keeps its sessions alive. Leaving its
     `with` block closes it.
 
@@ -562,6 +568,11 @@ class TlsDealer(DealerSessions, BlockingSocket):
 
 class TlsReq(TlsDealer):
     """A REQ socket over TLS: a `TlsDealer` that alternates between a request and its answer.
+
+    The session begins with the first request, and has no keep-alive while a request waits, so give
+    `recv` a timeout. After a `WaitTimeout`, another `recv` goes on waiting for the same answer.
+    Another `send` abandons that answer and begins a new session, so a late answer is never mistaken
+    for the next one.
 
     Args:
         tls: The result of `client_context`.

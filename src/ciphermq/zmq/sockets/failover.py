@@ -1,4 +1,13 @@
-"""Failover between the servers of a client socket, and between the addresses of a server's name."""
+"""Failover between the servers of a client socket, and between the addresses of a server's name.
+
+A client begins with its first server. It fails over when a handshake gets no answer in time, when a
+session fails, and when a `TlsReq` gives up waiting and sends again. A client with a single server
+reconnects once its handshakes have had no answer for `Timeouts.handshake`, or its three keep-alives
+have had none. A client that binds can have only one server, and can't reconnect.
+
+A name's IPv6 addresses count only if the socket's ``IPV6`` option is set. A router that connects,
+like a plain ZeroMQ device, uses only the name's first address.
+"""
 
 from __future__ import annotations
 
