@@ -6,14 +6,12 @@ again at each delivery attempt.
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from contextvars import ContextVar
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from ciphermq._common.process.threads import thread_and_task
 from ciphermq._common.telemetry import get_logger
-
-if TYPE_CHECKING:
-    from ciphermq.service.calls.handler_message import HandlerMessage
 
 _DJANGO: Final = (
     "a handler writes with Django's ORM outside its transaction, so that write stays if the "
@@ -34,8 +32,8 @@ class EnclosingTransaction:
         self.borrowed = borrowed
         """The connection object to pass to the database's `savepoint`."""
         self.is_open = True
-        self.message: HandlerMessage | None = None
-        """The message that the handler is handling, or None in an `on_start` function."""
+        self.on_send: Callable[[], None] | None = None
+        """Reports a send to the handler's message. It is None in an `on_start` function."""
         self._warned = warned
         self._owner = thread_and_task()
 

@@ -112,8 +112,8 @@ def note_send(transaction: Callable[[], ServiceTransaction]) -> None:
     if enclosing.present() is None:
         return
     outer = transaction()._outer()  # noqa: SLF001
-    if outer is not None and outer.message is not None:
-        outer.message.note_send()
+    if outer is not None and outer.on_send is not None:
+        outer.on_send()
 
 
 def db_first(method: F) -> F:
