@@ -3,6 +3,11 @@
 `routing` describes how they are applied. Users can add their own: register a class under the entry
 point group ``ciphermq.proxy.partitions`` or ``ciphermq.proxy.selectors``. ``FARM PARTITION`` takes
 a policy's name, ``FARM ADD`` a selector's.
+
+If a plug-in raises an exception, the proxy logs it, and tries the backends in the farm's order. A
+selector runs in a worker that also forwards other sessions' traffic, so it should take
+microseconds. Each worker has its own selectors, so the session counts of a round-robin can differ
+by up to the number of workers.
 """
 
 from __future__ import annotations
@@ -87,7 +92,9 @@ class Asking(NamedTuple):
 
     vhost: str
     client: str
+    """The client's address."""
     active: Mapping[str, int]
+    """Each backend's sessions from all workers. The other workers' counts are 0.1 s old."""
 
 
 class Selector(Protocol):

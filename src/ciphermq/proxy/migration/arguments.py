@@ -93,12 +93,18 @@ def parser() -> argparse.ArgumentParser:
         help="disconnect clients that don't come through this proxy",
     )
     made.add_argument(
-        "--prune", action="store_true", help="delete at the target what the source doesn't have"
+        "--prune",
+        action="store_true",
+        help="delete at the target what the source doesn't have, except queues with messages or "
+        "consumers. Without this option such an object stops the move, because an extra binding "
+        "would misroute messages",
     )
     made.add_argument(
         "--mirrored-to-quorum",
         action="store_true",
-        help="convert mirrored queues, which RabbitMQ 4 lacks, to quorum queues",
+        help="convert mirrored queues, which RabbitMQ 4 lacks, to quorum queues. Applications must "
+        "then declare x-queue-type, unless the broker sets "
+        "quorum_queue.property_equivalence.relaxed_checks_on_redeclaration",
     )
     made.add_argument(
         "--state",

@@ -1,6 +1,10 @@
 """Logs a client in at a broker, with what the client has sent to the proxy.
 
 If a broker fails before its OpenOk, the client doesn't notice, and the proxy tries the next broker.
+
+RabbitMQ accepts login frames of up to 4,096 bytes, or 8,192 from 4.1 on. If a long token leaves too
+little space for the proxy's client properties, they are left out as needed, ``amqpprox_host`` first
+and ``amqpprox_client`` last.
 """
 
 from __future__ import annotations

@@ -3,6 +3,11 @@
 Such a message is not signed, and is not bound to its id, queue or time. So anyone who may publish
 can forge one. An identity opens these messages only if its ``identity.toml`` enables that, and uses
 a separate key for them. They are delivered as unverified, without a sender.
+
+A message of the other dialect can't be decrypted, and becomes a dead letter. Without ``[one_x]
+enabled``, each message becomes a dead letter with the reason ``onex-not-enabled``, and can be
+redriven later. A message's 1.x id is in its header ``message_id``, and an Inbox knows the message
+by that id alone.
 """
 
 from __future__ import annotations

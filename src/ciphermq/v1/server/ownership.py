@@ -10,6 +10,10 @@ other, from taking a receiver's messages:
    receiver first uses the queue, or before the first message for the receiver is stored there.
 3. Only an administrator binds a second client's queue to a route. A full queue makes the server
    refuse every message on its routes, so the second client could block the first.
+
+A sender is a client that has registered no key. A queue doesn't pass if its oldest messages name
+any other receiver, if an access rule names it, or if it has a consumer, a time to live, dead
+letters or a route for them.
 """
 
 from __future__ import annotations
