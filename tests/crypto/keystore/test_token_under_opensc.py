@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 import shlex
+import shutil
 import subprocess
 import sys
 import tomllib
@@ -22,7 +23,7 @@ from ciphermq.client.identity.identity import Identity
 from ciphermq.crypto.keystore.pkcs11.address import TokenAddress
 from ciphermq.crypto.keystore.pkcs11.opener import TokenOpener
 from ciphermq.crypto.keystore.pkcs11.pin import Pin
-from ciphermq.crypto.keystore.pkcs11.session import thread_of
+from ciphermq.crypto.keystore.pkcs11.session import ModuleThread, thread_of
 from ciphermq.crypto.keystore.pkcs11.token import Token
 from ciphermq.errors import PinError, TokenAway, TokenError, TokenKeyUnclear
 from ciphermq.server.catalog.configured import configured_catalog
@@ -272,3 +273,26 @@ def test_a_wrong_pin_costs_the_card_one_attempt(opensc, card):
         with pytest.raises(PinError, match="refuses the PIN"):
             token_of(opensc, label, "999999").private_keys()
     assert card.attempts_left() == PIN_ATTEMPTS - 1
+
+
+@pytest.mark.parametrize("session", ["open", "ended"])
+def test_programs_with_a_former_pin_leave_the_card_its_last_attempt(opensc, card, session):
+    if session == "open":  # OpenSC itself would otherwise resend an open session's PIN
+        opensc.configure("framework pkcs15 { use_pin_caching = false; }")
+    key_id = TokenOpener.make(token_of(opensc)).object_id
+    # Each copy of the module stands for a process, which knows nothing of the others' refusals.
+    copies = [shutil.copy(opensc.module, f"{opensc.module}.{n}") for n in range(PIN_ATTEMPTS)]
+    running = [TokenOpener.find(Token(TokenAddress(m, LABEL), Pin(PIN)), key_id) for m in copies]
+    card.unplug()
+    wiped = opensc.connect(card.serial, pin="222222")
+    for opener in running:
+        owner = thread_of(opener.token.address.module)
+        if session == "ended":
+            owner.do(ModuleThread.reinitialise)
+        is_last = opener is running[-1]
+        with pytest.raises(TokenAway if is_last else PinError, match="wrong PIN"):
+            opener.check()
+        owner.do(ModuleThread.reinitialise)
+    assert wiped.attempts_left() == 1
+    assert token_of(opensc, pin="222222").private_keys() == []
+    assert wiped.attempts_left() == PIN_ATTEMPTS

@@ -208,7 +208,7 @@ class TokenSession:
         self.address = address
         self.pin = pin
         """The PIN that the token has accepted for this session."""
-        self._token = token
+        self.token = token
         self._session = session
         self._owner = owner
         self._private: dict[bytes, PrivateKey] = {}
@@ -323,7 +323,7 @@ class TokenSession:
             return False
         # Some modules still list the objects of an unplugged token. So also ask the slot whether
         # the token is there.
-        return _is_connected(self._owner, self._token)
+        return _is_connected(self._owner, self.token)
 
     def _name(self, key_id: bytes) -> str:
         return f"the key {key_id.hex()} on {self.address}"
@@ -513,6 +513,22 @@ def serial_of(token: Any) -> str:
     """Return a token's serial number as text."""
     serial: bytes = token.serial
     return serial.decode("ascii", "replace").strip()
+
+
+def spare_last_attempt(address: TokenAddress, token: Any) -> None:
+    """Raise `TokenAway` if one more wrong PIN would lock the token. Call before a repeated login.
+
+    The PIN may have changed since the first login. Each running program would then cost the token
+    an attempt, and a few programs would lock it.
+    """
+    with explained(str(address)):
+        flags = token.slot.get_token().flags
+    if TokenFlag.USER_PIN_FINAL_TRY in flags:
+        raise TokenAway(
+            f"{address} gets no PIN, since one more wrong PIN would lock it. If the PIN has "
+            "changed, stop the programs that have the former one. Then log in with the right PIN, "
+            "for example with `pkcs11-tool --login --list-objects`"
+        )
 
 
 def mechanisms_of(token: Any) -> set[str]:

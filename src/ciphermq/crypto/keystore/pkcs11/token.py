@@ -37,6 +37,7 @@ from ciphermq.crypto.keystore.pkcs11.session import (
     ModuleThread,
     TokenSession,
     open_session,
+    spare_last_attempt,
     thread_of,
 )
 from ciphermq.errors import (
@@ -191,6 +192,8 @@ class Token:
                 if pin is None or not library.misses_login(stale):
                     raise
         with _offering_pin(session.address, pin), session.calling(what):
+            if not key.wants_pin:  # another process may have logged us out, and changed the PIN
+                spare_last_attempt(session.address, session.token)
             return use(key, pin.reveal())
 
     # --- reading --------------------------------------------------------------------------------
@@ -347,6 +350,8 @@ class Token:
         found = lookup.find_token(owner, self.address, self._expected, self._serial)
         key = (found.address, self._pin is not None)
         with nullcontext() if self._pin is None else _offering_pin(found.address, self._pin):
+            if self._pin is not None and self._session_address is not None:
+                spare_last_attempt(found.address, found.token)
             if (former := owner.sessions.pop(key, None)) is not None:
                 former.close()
             session = open_session(owner, found.address, found.token, self._pin)
