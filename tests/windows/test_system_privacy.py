@@ -157,16 +157,13 @@ def test_a_users_identities_are_in_the_profile_and_earlier_ones_are_found(
     assert lookup.user_directory().is_relative_to(acls.own_profile() / ".config")
 
 
-def test_state_is_in_the_profile_unless_only_earlier_state_exists(
+def test_state_is_in_the_profile_and_earlier_state_is_found(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("USERPROFILE", str(tmp_path))
     monkeypatch.setenv("LOCALAPPDATA", str(tmp_path / "local"))
     current, former = tmp_path / ".local" / "state", tmp_path / "local" / "ciphermq" / "state"
-    assert system.state_home() == current
-    for home in (former, current):
-        (home / "ciphermq").mkdir(parents=True)
-        assert system.state_home() == home
+    assert system.state_homes() == [current, former]
 
 
 def test_powershell_reads_each_suggested_word_as_it_was_given() -> None:

@@ -137,7 +137,7 @@ def outer_paths(settings: ServerSettings, config: Path) -> list[Path]:
     # configuration, hash the relative path if possible, so that the copy is still found after the
     # whole deployment has moved.
     beside = home / _outer_name(data.relative_to(home) if data.is_relative_to(home) else data)
-    others = filter(None, (settings.logging.directory, _state_home()))
+    others = filter(None, (settings.logging.directory, *_state_homes()))
     outside = [place for place in others if not _normalised(place).is_relative_to(data)]
     return [beside, *(place / _outer_name(data) for place in outside)]
 
@@ -155,9 +155,10 @@ def _outer_name(data: Path) -> str:
     return OUTER.replace("*", sha256(os.fsencode(data)).hexdigest()[:12])
 
 
-def _state_home() -> Path | None:
-    state = Path(os.environ.get("XDG_STATE_HOME") or system.state_home())
-    return state / "ciphermq" if state.is_absolute() else None
+def _state_homes() -> list[Path]:
+    chosen = os.environ.get("XDG_STATE_HOME")
+    bases = [Path(chosen)] if chosen else system.state_homes()
+    return [base / "ciphermq" for base in bases if base.is_absolute()]
 
 
 def record(settings: ServerSettings, config: Path, catalog: str) -> None:

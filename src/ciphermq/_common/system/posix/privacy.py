@@ -7,7 +7,7 @@ from pathlib import Path
 
 __all__ = [
     "config_homes", "is_root", "make_directory", "make_log_private", "make_private", "mode_of",
-    "privacy_command", "set_group", "set_mode", "set_owner", "state_home", "user_id",
+    "privacy_command", "set_group", "set_mode", "set_owner", "state_homes", "user_id",
 ]  # fmt: skip
 
 
@@ -29,12 +29,12 @@ def config_homes() -> list[Path]:
     return [Path.home() / ".config"]
 
 
-def state_home() -> Path:
-    """Return the user's directory for state, if XDG_STATE_HOME is unset.
+def state_homes() -> list[Path]:
+    """Return the user's directories for state, if XDG_STATE_HOME is unset, as `config_homes` does.
 
-    The path is relative if the user has no home.
+    A path is relative if the user has no home.
     """
-    return Path(os.path.expanduser("~/.local/state"))  # noqa: PTH111 - this never raises
+    return [Path(os.path.expanduser("~/.local/state"))]  # noqa: PTH111 - this never raises
 
 
 def make_directory(path: Path, mode: int, *, exist_ok: bool = False) -> None:

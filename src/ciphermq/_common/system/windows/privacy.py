@@ -15,7 +15,7 @@ assert sys.platform == "win32"  # noqa: S101
 
 __all__ = [
     "config_homes", "is_root", "make_directory", "make_log_private", "make_private", "mode_of",
-    "privacy_command", "set_group", "set_mode", "set_owner", "state_home", "user_id",
+    "privacy_command", "set_group", "set_mode", "set_owner", "state_homes", "user_id",
 ]  # fmt: skip
 
 _READ_CONTROL: Final = 0x2_0000
@@ -40,14 +40,9 @@ def config_homes() -> list[Path]:
     return [_profile() / ".config", _local_app_data()]
 
 
-def state_home() -> Path:
-    """Return a directory in the user's profile, unless only 2.2.0's directory has any state."""
-    current = _profile() / ".local" / "state"
-    former = _local_app_data() / "ciphermq" / "state"
-    for home in (current, former):
-        if os.path.isdir(home / "ciphermq"):  # noqa: PTH112 - this never raises
-            return home
-    return current
+def state_homes() -> list[Path]:
+    """Return a directory in the user's profile, and the directory where 2.2.0 kept state."""
+    return [_profile() / ".local" / "state", _local_app_data() / "ciphermq" / "state"]
 
 
 def _profile() -> Path:
