@@ -13,6 +13,7 @@ from contextlib import closing
 from ctypes.wintypes import BOOL, LPVOID
 from pathlib import Path
 from types import SimpleNamespace
+from typing import Any
 
 import pytest
 
@@ -164,6 +165,22 @@ def test_state_is_in_the_profile_and_earlier_state_is_found(
     monkeypatch.setenv("LOCALAPPDATA", str(tmp_path / "local"))
     current, former = tmp_path / ".local" / "state", tmp_path / "local" / "ciphermq" / "state"
     assert system.state_homes() == [current, former]
+
+
+def test_a_roaming_profile_gets_new_keys_only_from_the_stores_python(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def report_roaming(flags: Any) -> bool:  # Wine has only local profiles
+        flags._obj.value = 2
+        return True
+
+    monkeypatch.setattr(api, "GetProfileType", report_roaming)
+    monkeypatch.setenv("USERPROFILE", str(tmp_path))
+    monkeypatch.setenv("LOCALAPPDATA", str(local := tmp_path / "local"))
+    assert system.config_homes() == [local, tmp_path / ".config"]
+    assert system.state_homes()[0].is_relative_to(local)
+    monkeypatch.setattr(sys, "base_prefix", r"C:\Program Files\WindowsApps\Python.3.12")
+    assert system.config_homes() == [tmp_path / ".config", local]
 
 
 def test_powershell_reads_each_suggested_word_as_it_was_given() -> None:

@@ -94,6 +94,7 @@ SetNamedSecurityInfo: Final = _security(
 GetUserProfileDirectory: Final = _library("userenv")(
     "GetUserProfileDirectoryW", BOOL, HANDLE, LPVOID, LPVOID
 )
+GetProfileType: Final = _library("userenv")("GetProfileType", BOOL, LPVOID)
 
 # Processes
 AssignProcessToJobObject: Final = _kernel("AssignProcessToJobObject", BOOL, HANDLE, HANDLE)

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import ctypes
 import os
 import stat
 import sys
 from contextlib import suppress
+from ctypes.wintypes import DWORD
 from pathlib import Path
 from typing import Final
 
@@ -18,6 +20,7 @@ __all__ = [
     "privacy_command", "set_group", "set_mode", "set_owner", "state_homes", "user_id",
 ]  # fmt: skip
 
+_ROAMING: Final = 0x2 | 0x8  # PT_ROAMING and PT_ROAMING_PREEXISTING
 _READ_CONTROL: Final = 0x2_0000
 
 
@@ -32,17 +35,31 @@ def is_root() -> bool:
 
 
 def config_homes() -> list[Path]:
-    """Return ``.config`` in the user's profile, and %LOCALAPPDATA%, where 2.2.0 kept identities.
-
-    The Microsoft Store's Python redirects new files below %LOCALAPPDATA% to a folder of its own.
-    No other Python sees that folder, and uninstalling deletes it. So no new key may go there.
-    """
-    return [_profile() / ".config", _local_app_data()]
+    """Return ``.config`` in the user's profile, and %LOCALAPPDATA%, where 2.2.0 kept identities."""
+    return _safest_first(_profile() / ".config", _local_app_data())
 
 
 def state_homes() -> list[Path]:
     """Return a directory in the user's profile, and the directory where 2.2.0 kept state."""
-    return [_profile() / ".local" / "state", _local_app_data() / "ciphermq" / "state"]
+    return _safest_first(_profile() / ".local" / "state", _local_app_data() / "ciphermq" / "state")
+
+
+def _safest_first(in_profile: Path, local: Path) -> list[Path]:
+    """Return both directories, beginning with the one that should get new keys.
+
+    The Microsoft Store's Python redirects new files below %LOCALAPPDATA% to a folder of its own.
+    No other Python sees that folder, and uninstalling deletes it. So new keys go into the profile.
+    But a roaming profile is copied to the domain's server, except for %LOCALAPPDATA%. There, only
+    the Store's Python uses the profile, because its keys would otherwise be lost.
+    """
+    is_from_store = "WindowsApps" in Path(sys.base_prefix).parts
+    return [local, in_profile] if _is_roaming() and not is_from_store else [in_profile, local]
+
+
+def _is_roaming() -> bool:
+    flags = DWORD()
+    # The call fails if no profile is loaded, and then nothing is copied either.
+    return bool(api.GetProfileType(ctypes.byref(flags)) and flags.value & _ROAMING)
 
 
 def _profile() -> Path:
