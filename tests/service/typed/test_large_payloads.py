@@ -117,9 +117,19 @@ def test_columns_change_no_outcome(wrap, odd, is_sent, monkeypatch):
     outcomes = list(map(outcome, values))
     if is_sent is not None:
         assert [isinstance(each, tuple) for each in outcomes] == [is_sent] * len(values)
-    monkeypatch.setattr(columns, "contents", lambda _: None)
+    monkeypatch.setattr(columns, "is_ordinary", lambda *_, **__: False)
     monkeypatch.setattr(columns, "are_same", lambda *_: False)
     assert outcomes == list(map(outcome, values))
+
+
+@pytest.mark.parametrize("count", [1, 500])
+@pytest.mark.parametrize(
+    "odd", [math.nan, (-math.inf,), Doubling(1), Model(secret="s"), object(), {(1, 2): 3}]
+)
+def test_one_wrong_value_among_plain_ones_is_refused(odd, count):
+    rows = [{"a": [0.5, None, Decimal(1)]}] * count
+    assert isinstance(outcome(rows), tuple)
+    assert isinstance(outcome([*rows, {"a": [0.5, odd]}]), str)
 
 
 @pytest.mark.parametrize(
@@ -144,7 +154,8 @@ def test_different_values_are_never_the_same(one, other):
 
 def test_ordinary_values_take_the_shortcut():
     assert columns.are_same([Row(), Row(at="a")], [Row(), Row(at="a")])
-    assert columns.contents(Report([Row()])).classes >= {Line, Colour, Point, Tag, Decimal}
+    assert columns.is_ordinary(Report([Row()]))
+    assert columns.is_ordinary([{"a": (0.5, None, Colour.RED)}], with_records=False)
 
 
 def test_a_value_that_contains_itself_is_refused():

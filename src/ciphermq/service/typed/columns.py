@@ -15,7 +15,7 @@ from enum import Enum
 from functools import lru_cache
 from itertools import chain, compress, islice, repeat
 from operator import attrgetter, eq, is_
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
 from ciphermq.service.typed import records
 from ciphermq.service.typed.shapes import SCALARS, class_shape
@@ -24,6 +24,7 @@ MANY: Final = 16
 """The fewest items for which columns are quicker than a visit to each item."""
 
 _COLLECTIONS: Final = frozenset({list, tuple, set, frozenset})
+_CONTAINERS: Final = _COLLECTIONS | {dict}
 
 _MOST_VALUES: Final = 2_000_000
 _COLUMN_COST: Final = 20
@@ -36,43 +37,27 @@ class _GiveUp(Exception):
     """The value has an uncommon class, or too many parts."""
 
 
-class Contents(NamedTuple):
-    """What a value consists of, at any depth. The keys of dicts are left out."""
+def is_ordinary(value: object, *, with_records: bool = True) -> bool:
+    """Return True if `value` has only common classes, none of pydantic, and no NaN or infinity.
 
-    classes: set[type]
-    floats: list[Iterable[float]]
-
-    @property
-    def has_record(self) -> bool:
-        """Whether any of the classes has fields."""
-        return any(map(records.is_record, self.classes - SCALARS))
-
-    @property
-    def is_finite(self) -> bool:
-        """Whether no float is NaN or infinite."""
-        return all(map(math.isfinite, chain.from_iterable(self.floats)))
-
-
-def contents(value: object) -> Contents | None:
-    """Return what `value` consists of, or None if it has an uncommon class or one of pydantic."""
-    found, budget = Contents(set(), []), _Budget()
+    The keys of dicts are not examined. Without `with_records`, no class may have fields.
+    """
+    is_unwanted = records.is_pydantic if with_records else records.is_record
+    budget = _Budget()
     waiting = [[value]]
     try:
         while waiting:
             column = waiting.pop()
             classes = set(map(type, column))
-            found.classes.update(classes)
-            for cls in classes:
-                if cls is float:
-                    found.floats.append(_of_class(cls, column, classes))
-                elif cls not in SCALARS:
-                    if class_shape(cls).is_pydantic_class:
-                        return None
-                    inner = _inner_columns(cls, _of_class(cls, column, classes))
-                    waiting += map(budget.take, inner)
+            if float in classes and not all(map(math.isfinite, _of_class(float, column, classes))):
+                return False
+            for cls in classes - SCALARS:
+                if cls not in _CONTAINERS and is_unwanted(cls):
+                    return False
+                waiting += map(budget.take, _inner_columns(cls, _of_class(cls, column, classes)))
     except (_GiveUp, AttributeError):  # a field with `init=False` may be unset
-        return None
-    return found
+        return False
+    return True
 
 
 def are_same(sent: Iterable[Any], got: Iterable[Any]) -> bool:
@@ -119,7 +104,7 @@ def _compare_directly(cls: Any, one: list[Any], other: list[Any]) -> bool | None
 
 def _compared(cls: type, column: list[Any]) -> Iterator[Iterable[Any]]:
     """Yield all columns inside `column`, including the containers' lengths and the dicts' keys."""
-    if cls in _COLLECTIONS or cls is dict:
+    if cls in _CONTAINERS:
         yield map(len, column)
     if cls is dict:
         yield chain.from_iterable(column)

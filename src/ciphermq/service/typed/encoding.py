@@ -30,14 +30,14 @@ from ciphermq.service.typed.misfits import Ambiguous, Misfit
 from ciphermq.service.typed.reading import part_reader, reader_for, reads_laxly
 from ciphermq.service.typed.shapes import SCALARS, Kind, TypeShape, class_shape
 from ciphermq.service.typed.unions import TAG_REMEDY
-from ciphermq.service.typed.writing import Unwritable, parts_of, write, write_part
+from ciphermq.service.typed.writing import Unwritable, parts_of, write, write_ordinary, write_part
 
 _JSON: Final = "application/json"
 _MASK: Final = b'"**********"'
 """The JSON that pydantic writes in place of a secret, such as a `SecretStr`."""
 
 _LARGE: Final = 1024
-"""From this many bytes of JSON on, a value is examined by `columns` first."""
+"""From this many bytes of JSON on, `columns` is the quicker way to look for NaN."""
 
 _REMEDY: Final = (
     "correct the annotation or the value (a subclass needs a union with a tag), and check the "
@@ -56,6 +56,8 @@ def encode(value: object) -> tuple[Payload, str | None]:
         return value, None
     name = type(value).__name__
     try:
+        if type(value) in (dict, list) and columns.is_ordinary(value, with_records=False):
+            return write_ordinary(value), _JSON  # the checks below would find nothing
         data = write(value)
         _check_replacements(value, data)
         _check_read_back(value, data)
@@ -80,14 +82,9 @@ def _check_replacements(value: Any, data: bytes) -> None:
     if class_shape(value.__class__).is_pydantic_class:
         value = value.__pydantic_serializer__.to_python(value, round_trip=True, warnings=False)
     has_mask = _MASK in data
-    if not has_mask and (found := _contents(value, data)) is not None and found.is_finite:
+    if not has_mask and len(data) > _LARGE and columns.is_ordinary(value):
         return
     _find_replaced(value, has_null=b"null" in data, has_mask=has_mask)
-
-
-def _contents(value: Any, data: bytes | None) -> columns.Contents | None:
-    """Return what a large payload consists of, or None if each of its values must be visited."""
-    return columns.contents(value) if data is not None and len(data) > _LARGE else None
 
 
 def _find_replaced(value: Any, *, has_null: bool, has_mask: bool) -> None:
@@ -139,8 +136,6 @@ def _check_read_back(value: Any, data: bytes | None = None) -> None:
 def _check_parts(value: Any, data: bytes | None) -> None:
     """Check each object inside `value` against the object's own class."""
     if type(value) in (list, tuple) and len(value) >= columns.MANY and _arrive_same(value, data):
-        return
-    if (found := _contents(value, data)) is not None and not found.has_record:
         return
     for part in parts_of(value):
         if type(part) not in SCALARS:

@@ -28,9 +28,14 @@ def write(value: Any) -> bytes:
     if class_shape(value.__class__).is_pydantic_class:
         return _with_computed_fields(value, _by_pydantic(value))
     # Searching a large value for pydantic's dataclasses takes far longer than writing it.
-    if "pydantic.dataclasses" not in sys.modules or columns.contents(value) is not None:
-        return _ENCODER.encode(value)
+    if "pydantic.dataclasses" not in sys.modules or columns.is_ordinary(value):
+        return write_ordinary(value)
     return write_part(value)
+
+
+def write_ordinary(value: Any) -> bytes:
+    """Return the JSON of a value that is known to contain no dataclass of pydantic."""
+    return _ENCODER.encode(value)
 
 
 def write_part(value: Any) -> bytes:
