@@ -30,3 +30,22 @@ def test_a_send_stores_its_key_route_and_mark_again_after_a_rollback(broker, fil
     with closing(sqlite3.connect(file)) as db:
         rows = db.execute(_COMPLETE_ROWS, (marks.SERVICE,)).fetchall()
     assert rows == [("carol",), ("bob",), ("bob",), ("carol",)]
+
+
+def test_a_send_on_the_applications_connection_creates_missing_tables_again(broker, file):
+    service = Service("alice", database=file, identity=broker.identity("alice"))
+    with closing(sqlite3.connect(file)) as db, closing(sqlite3.connect(file)) as other:
+        for _ in range(2):
+            service.send(db, "undone", to="bob")
+        db.rollback()
+        with db:
+            service.send(db, "kept", to="carol")
+        other.execute("DROP TABLE ciphermq_outbox_order")
+        statements = []
+        with db:
+            service.send(db, "kept", to="bob", key="a")
+            db.set_trace_callback(statements.append)
+            service.send(db, "kept", to="bob")
+        assert not [each for each in statements if "sqlite_master" in each]
+        rows = other.execute(_COMPLETE_ROWS, (marks.SERVICE,)).fetchall()
+    assert rows == [("carol",), ("bob",), ("bob",)]
