@@ -16,7 +16,9 @@ from support.user.terminals import Terminals
 pytestmark = pytest.mark.extended
 
 SQLALCHEMY_JOBS, FASTAPI_ROUTE = programs("services/jobs", heading="With SQLAlchemy and FastAPI")
-REMINDERS = "\n".join(programs("services/reminders"))
+REMINDERS = "\n".join(
+    programs("services/jobs", heading="Run a job later, or cancel it", subsections=True)
+)
 (DJANGO_JOBS,) = programs("services/jobs", heading="With Django")
 
 MAIL = """

@@ -19,9 +19,9 @@ from support.user.pages import programs
 
 JOBS, _ = programs("services/jobs", heading="With SQLAlchemy and FastAPI")
 (CLOCK_TEST,) = programs("services/testing", heading="Move the clock")
-(LATER,) = programs("services/reminders", heading="Run a job later, or cancel it")
-(REMINDERS,) = programs("services/reminders", heading="Move or cancel a reminder")
-(BRIDGES,) = programs("services/reminders", heading="Wait for more than 365 days")
+(LATER,) = programs("services/jobs", heading="Run a job later, or cancel it")
+(REMINDERS,) = programs("services/jobs", heading="Move or cancel a reminder")
+(BRIDGES,) = programs("services/jobs", heading="Wait for more than 365 days")
 DAY = timedelta(days=1)
 
 
