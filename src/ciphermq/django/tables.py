@@ -1,4 +1,10 @@
-"""Creates the tables of Outbox, Inbox and Service in a Django project, or upgrades them."""
+"""Creates the tables of Outbox, Inbox and Service in a Django project, or upgrades them.
+
+Tables that exist already are upgraded, and keep their messages. So a project can keep a migration
+of its own that has the text of `schema_sql()` in a `RunSQL`. If that migration runs the statements
+from `RunPython`, the project must empty its `operations`. `migrate ciphermq zero` keeps the tables,
+`flush` empties them, and `dumpdata` leaves them out.
+"""
 
 from __future__ import annotations
 

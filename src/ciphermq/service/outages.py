@@ -3,6 +3,10 @@
 The rule is the same for the database and the broker, both at start-up and later. A service keeps
 retrying, and gives up only on an error that is known to need an operator and that also occurs on a
 new connection.
+
+An unknown refusal of a login counts as temporary. With several servers, a service gives up if all
+refuse its TLS handshake, or if none accepts and one reports its certificate as revoked. Over
+ZeroMQ, a server that speaks another protocol looks like a timeout.
 """
 
 from __future__ import annotations

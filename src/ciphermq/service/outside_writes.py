@@ -2,6 +2,8 @@
 
 Such a write would stay if the handler failed, and would be repeated at each attempt. We see an
 ORM's statements and the blocks of `Service.transaction`, but not a driver's own connections.
+
+Reads and commit hooks may use a second session. We can't see a write that an SQL function makes.
 """
 
 from __future__ import annotations

@@ -38,6 +38,9 @@ class TemporaryBroker:
     they may be called from async code and from any thread. They raise `UsageError` outside of the
     block.
 
+    An identity exists only once the test has named it. Each broker has its own CA, so a service
+    doesn't send the messages that an earlier test has left in its database.
+
     Args:
         settings: The sections `access`, `delivery` and `limits` of the broker's configuration,
             such as `{"access": {"default_exchange": "closed"}}`.

@@ -263,6 +263,8 @@ class Message:
     def release(self, delay: Seconds = 0) -> None:
         """Requeue the message without counting a delivery attempt.
 
+        Except in a `Service`, a restart of the broker cuts the delay short, as it does for `nack`.
+
         Args:
             delay: How long until it is redelivered, at most a day.
 

@@ -3,6 +3,9 @@
 A failure in a shared transaction never counts as a delivery attempt. The sharing itself may have
 caused the failure, and a handler's `reject` may depend on writes of earlier calls that are then
 rolled back. So after a failure the scheduler repeats each message in a transaction of its own.
+
+Each call has its own timeout, context variables, tracing span and `Session`, and sees the earlier
+calls' writes.
 """
 
 from __future__ import annotations

@@ -5,6 +5,11 @@ session that was never closed can hold the write lock. On any database, a genera
 suspended inside Django's `atomic` keeps a transaction open. Python frees those objects late,
 because an exception's traceback or a reference cycle keeps them alive. Until then, the
 application's writes would fail, and so would the service's own record of the call.
+
+A call that returns inside Django's `atomic` is rolled back, and has failed. If a plain function
+returns and keeps a SQLAlchemy session with uncommitted writes, another thread may still commit them
+within the handler's `timeout`. A cursor or a transaction that the application keeps beyond the
+call, as in a global variable, is the application's to end.
 """
 
 from __future__ import annotations

@@ -23,6 +23,11 @@ class InlineBroker:
     `Service.lifespan` only calls the `on_start` functions. A nested `InlineBroker` starts without
     messages. A service that is already running on a real broker keeps using that broker.
 
+    Handlers run in the test's thread or task. They see the test's `threading.local` objects, but
+    none of its context variables. A message's state is `waiting` until the message has ended. If
+    requests share the test's session, a later request commits what an earlier one has left
+    uncommitted.
+
     Attributes:
         groups: Maps a group's name to its members. If a handler names a group in `senders`, the
             test must add that group here.

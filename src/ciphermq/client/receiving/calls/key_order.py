@@ -18,6 +18,8 @@ most one prefetch of them. Otherwise enough failing keys would starve all newer 
 
 A shared transaction may have several messages of one key, in order. All its keys are busy until the
 transaction ends. The buffer's lock guards all state.
+
+A standby that takes over counts a failing message's attempts from zero.
 """
 
 from __future__ import annotations
