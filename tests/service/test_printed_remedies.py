@@ -22,6 +22,8 @@ from ciphermq.client.database.address import without_passwords
 from ciphermq.client.outbox import outcomes
 from ciphermq.client.outbox.base import store_of
 from ciphermq.client.outbox.recovery.cancelling import SentCopy
+from ciphermq.client.outbox.relay import follower_rows
+from ciphermq.client.receiving.calls import series
 from ciphermq.errors import NoReceipt
 from ciphermq.protocol import ids
 from support.user.printed_commands import paste, printed
@@ -282,3 +284,20 @@ def test_a_printed_command_reaches_a_queue_of_any_name(queue, broker, monkeypatc
     _, drop = after_cancel([SentCopy(message_id, queue, ("admin",), is_rejected=True)])
     assert paste(drop) != 0  # the broker has no such queue, and says which one was asked for
     assert repr(f"dead.{queue}") in capsys.readouterr().err
+
+
+@pytest.mark.extended
+def test_cancel_promises_neither_a_retry_nor_a_dead_letter_for_a_follower(
+    ledgers, monkeypatch, capsys
+):
+    monkeypatch.setattr(series, "SERIES_TIME", 1e5)
+    monkeypatch.setattr(follower_rows, "_REQUEST_LIFETIME", 1e5)
+    _, _, follower, _ = ledgers.book("a0", "a1", "a2", "a3")
+    ledgers.until_rejected(keys=2)
+    assert run(["outbox", "cancel", ledgers.where, follower, "--to", "billing"]) == 0
+    said = "".join(capsys.readouterr())
+    assert f"{follower} has been sent only as a copy" in said
+    assert "dead drop" not in said
+    ledgers.is_broken = False
+    ledgers.command("dead", "redrive", QUEUE)
+    until(lambda: ledgers.of("billing") == ["a0", "a1", "a3"])

@@ -36,6 +36,9 @@ WHY_NOT_STOPPED: Final = {
     "until the pause ends, or until you restart the worker",
     Obstacle.OTHER_RECEIVER: "was sent to another service or a group, which doesn't learn of the "
     "cancellation, and still handles and retries it",
+    Obstacle.FOLLOWER: "has been sent only as a copy, together with an earlier message of its "
+    "ordering key. The receiver may still handle that copy, but never retries it. To find out "
+    "whether the message has taken effect, look at the receiver's data",
     Obstacle.NOT_IN_OUTBOX: _NOT_OWN.format("stopped"),
 }
 

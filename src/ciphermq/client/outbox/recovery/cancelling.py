@@ -197,13 +197,14 @@ def _sent_copies(bases: Sequence[bytes]) -> Operation[list[tuple[bytes, int, Bit
     """Return (id, route, bitmap) for the messages that were sent and may be dead letters.
 
     These are the messages that have no receipt, and the rejected messages that block their ordering
-    keys, even if their payloads were not kept.
+    keys, even if their payloads were not kept. A follower's copy never becomes a dead letter.
     """
     found = []
     for some in key_order.pages(bases):
         found += yield Sql(
             "SELECT id, route, unsettled FROM ciphermq_outbox_waiting"
             " WHERE id = ANY ($1::bytea[]) AND attempts > 0"
+            f" AND receipts <> {key_order.HELD}"
             " UNION ALL SELECT id, route, bits FROM ciphermq_outbox_failed f"
             " WHERE id = ANY ($1::bytea[])"
             f" AND (code = '{NoReceipt.code}' OR {key_holds.IS_ALONE})",
