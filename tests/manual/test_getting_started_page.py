@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 import shutil
 from collections.abc import Iterator
+from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
@@ -87,3 +88,31 @@ def test_a_client_on_another_machine_can_be_added_as_documented(
         client.run(install_copy)
         client.run("echo hello | ciphermq send shipping - --identity billing")
         assert client.run("ciphermq receive --count 1 --identity shipping") == "hello\n"
+
+
+@pytest.mark.extended
+def test_separate_organisations_exchange_only_requests_and_certificates(
+    terminals: Terminals, tmp_path: Path
+) -> None:
+    request, sign, install, connect, pin, send, receive = commands("security/organisations")
+    terminals.save("ca.passphrase", "a long random line")
+    (tmp_path / "ca.passphrase").chmod(0o600)
+    terminals.run(on_a_free_port("ciphermq init --production --passphrase-file ca.passphrase"))
+    terminals.start("ciphermq server").shows(BROKER_READY)
+    machines, fingerprints = {}, {}
+    with ExitStack() as stack:
+        for name in ("clinic", "lab"):
+            (directory := tmp_path / name).mkdir()
+            environment = {"XDG_CONFIG_HOME": str(directory / "config")}
+            machine = machines[name] = stack.enter_context(Terminals(directory, environment))
+            printed = machine.run(request.replace("clinic", name))
+            (fingerprints[name],) = re.findall(r"(?:[0-9A-F]{4} ){15}[0-9A-F]{4}", printed)
+            shutil.copy(directory / f"{name}.request", tmp_path)
+            terminals.run(sign.replace("clinic", name).replace("FINGERPRINT", fingerprints[name]))
+            shutil.copy(tmp_path / f"{name}.signed", directory)
+            machine.run(install.replace("clinic", name))
+            machine.run(connect.replace("clinic", name))
+        machines["clinic"].run(pin.replace("FINGERPRINT", fingerprints["lab"]))
+        machines["clinic"].run(send)
+        assert machines["lab"].run(receive) == "sample 17\n"
+    assert list((tmp_path / "ciphermq/identities").glob("*/key.pem")) == []

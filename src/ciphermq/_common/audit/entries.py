@@ -10,6 +10,8 @@ line feed::
 ``time``      when the event happened, in UTC; it may be a little earlier than in the entry before
 ``previous``  SHA-256 of the line before, without its line feed, in hexadecimal; empty for number 1
 ``event``     what happened; the members after it are details
+``by``        the client that acted; ``address`` is a peer's address
+``count``     in an entry that sums up events: how many there were, since the time ``since``
 
 An entry's hash therefore covers all entries before it. The hash of the last entry is called the
 *head*, and stands for the whole trail. ``tail -n 1 FILE | tr -d '\\n' | sha256sum`` computes it.

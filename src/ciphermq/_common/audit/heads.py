@@ -8,6 +8,9 @@ A client can't tell whether a later head follows from an earlier one, because it
 entries between them. So a later head must not erase an earlier one, which may be the only evidence
 of a rewrite. The file stores the newest head of each trail in full, and the earlier heads in a
 `HeadRun`, at about 20 bytes each.
+
+The file ``audit-heads.json`` is one `HeadFile` as a JSON object, whose members have the names of
+the fields below. Times are milliseconds since 1970.
 """
 
 from __future__ import annotations
@@ -124,7 +127,10 @@ class HeadFile(msgspec.Struct):
 
 
 def mark(entry_hash: str) -> str:
-    """Return the truncated digest of an entry's hash that a `HeadRun` stores."""
+    """Return the truncated digest of an entry's hash that a `HeadRun` stores.
+
+    The digest is the SHA-256 of the hash's hexadecimal text, in base64, cut to 16 characters.
+    """
     return base64.b64encode(hashlib.sha256(entry_hash.encode()).digest()).decode()[:_DIGEST_LENGTH]
 
 

@@ -127,7 +127,8 @@ def revoke(
     is_theft = reason is x509.ReasonFlags.key_compromise
     # If the CA renews certificates automatically, the certificate that the operator names may have
     # been renewed since. Its renewals have the same key, so revoke the holder's other
-    # certificates for that key too, unless the reason is "superseded".
+    # certificates for that key too, unless the reason is "superseded". With certificates of 30
+    # days, the CRL thus gains 24 entries for each year that the client has existed.
     renews = reason is not x509.ReasonFlags.superseded and exists(authority.path / ENROLMENT)
     # A scheduled ``ca renew`` can renew one of these certificates at any time until the new CRL is
     # written. So after writing the CRL, look again for certificates to revoke.
