@@ -9,6 +9,7 @@ import logging
 import random
 import sqlite3
 import threading
+import time
 from collections import Counter
 from contextlib import closing
 from types import SimpleNamespace
@@ -156,6 +157,14 @@ def test_all_copies_of_a_follower_count_as_one_attempt_of_the_sender(file, broke
     assert shop.state(sent[5]).attempts == 1
 
 
+def test_a_follower_is_sent_as_a_head_although_its_copy_was_its_only_attempt(file, broker):
+    shop = Service("shop", database="unused.db", receipts=Receipts(max_attempts=1))
+    broker.run(shop, database=file.with_name("shop.db"))
+    run_billing(broker, file, lambda _, message: message.origin.is_follower and message.release())
+    wait_for(shop, place(shop, *range(6), key="a")[-1])
+    assert effects(file) == list(range(6))
+
+
 @pytest.mark.parametrize("ending", ["ack", "release", "outage", "timeout"])
 def test_a_key_goes_on_however_a_followers_call_ends(file, broker, shop, ending):
     def behave(number, message):
@@ -201,6 +210,21 @@ def test_a_delayed_or_large_message_is_no_follower(file, broker, shop, monkeypat
     assert effects(file) == list(range(6))
 
 
+@pytest.mark.parametrize("limit", [{"max_messages": 10}, {"max_bytes": 40_000}])
+def test_a_busy_key_passes_a_paused_message_in_a_small_queue(file, broker, shop, limit):
+    """Only an empty queue accepts a batch that exceeds its limits."""
+    calls = run_billing(broker, file, lambda n, message: n == 99 and message.release(3600))
+    with broker.connect_sync("admin") as admin:
+        admin.update_queue("billing", **limit)
+    place(shop, 99)
+    until(lambda: calls, "a message is paused")
+    with shop.transaction() as db:
+        for number in range(30):
+            last = shop.send(db, Order(number), to="billing", key="a", headers={"x": "x" * 2000})
+    wait_for(shop, last)
+    assert effects(file) == list(range(30))
+
+
 def test_the_log_names_the_invalid_field_of_a_follower(file, broker, shop, caplog):
     run_billing(broker, file)
     with caplog.at_level(logging.ERROR), shop.transaction() as db:
@@ -228,6 +252,31 @@ def test_cancel_says_that_it_may_be_too_late_for_a_follower(file, broker, shop):
     redrive(broker)  # the dead letter's batch still has a copy of the cancelled follower
     wait_for(shop, sent[-1])
     assert effects(file) == [0, 1, 3, 4, 5, 7]
+
+
+def test_a_slow_head_brings_back_no_follower_that_was_rejected_meanwhile(
+    file, broker, shop, monkeypatch
+):
+    monkeypatch.setattr(series, "SERIES_TIME", 0.5)
+    monkeypatch.setattr(series, "_PLANNED_SHARE", 1e5)
+    may_return = threading.Event()
+
+    def behave(number, message):
+        if number == 1:
+            time.sleep(series.SERIES_TIME)
+            assert may_return.wait(60)
+        if number == 2 and not message.origin.is_follower:
+            message.reject()
+
+    calls = run_billing(broker, file, behave, transaction=False, concurrency=2)
+    sent = place(shop, *range(4), key="a", on_reject="hold")
+    until(lambda: 1 in calls, "the head is running")
+    with shops_outbox(broker, file) as outbox:
+        assert outbox.cancel(sent[1])
+    wait_for(shop, sent[2], "rejected")
+    may_return.set()
+    wait_for(shop, sent[1])
+    assert calls == [0, 1, 2]
 
 
 def test_a_follower_that_is_cancelled_while_its_batch_is_made_is_not_sent(

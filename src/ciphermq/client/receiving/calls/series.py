@@ -27,7 +27,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from ciphermq._common import clock
-from ciphermq.client.receiving.acks import Follower
+from ciphermq.client.receiving.acks import BatchAcks, Follower
 from ciphermq.client.receiving.calls.call import CallTable, HandlerCall
 from ciphermq.client.receiving.calls.timer import CheckTimer
 from ciphermq.client.receiving.messages import Message
@@ -71,7 +71,9 @@ class Series:
         self.call = head
         """The latest call that has begun."""
         self.commits = 1
-        self.deadline = head.ended + SERIES_TIME
+        # The followers' records were read when the head's call began. If the head is cancelled
+        # during a long call, a follower may be rejected meanwhile. So that call's time counts too.
+        self.deadline = head.began + SERIES_TIME
 
     @property
     def lost(self) -> bool:
@@ -168,7 +170,7 @@ class SeriesTable:
             return False
         followers = followers_of(message.settling)
         if not followers or call.redeliveries:
-            settling.origin = replace(origin, followers_wanted=self._demand.wanted)
+            self._ask_for_followers(settling)
             return False
         self._go_on(Series(call, followers))
         self._timer.check_soon()
@@ -178,6 +180,12 @@ class SeriesTable:
         """End the series of a follower that `call_returned` has not counted as committed."""
         if (series := self._running.get(call)) is not None:
             self._end(series)
+
+    def _ask_for_followers(self, head: BatchAcks) -> None:
+        # Followers count towards a queue's limits, and only an empty queue accepts a batch that
+        # exceeds those. In a small queue, one paused message would block all of the sender's keys.
+        if not self._loop.source.counts.is_small:
+            head.origin = replace(head.origin, followers_wanted=self._demand.wanted)
 
     def _go_on(self, series: Series) -> None:
         series.state = SeriesState.READY
@@ -200,10 +208,9 @@ class SeriesTable:
         series.state = SeriesState.ENDED
         series.remaining.clear()
         self._demand.note_series(series.commits, is_complete=is_complete)
-        head = series.head
-        head.origin = replace(head.origin, followers_wanted=self._demand.wanted)
+        self._ask_for_followers(series.head)
         # This acks the head, which is committed. Unlike `ack`, it never waits for the Inbox.
-        head.take_away(1, tried=False)
+        series.head.take_away(1, tried=False)
         del series.call  # break the reference cycle, which would keep the payloads alive
 
     # --- in the client's event loop -------------------------------------------------------------

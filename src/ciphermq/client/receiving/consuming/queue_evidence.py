@@ -16,11 +16,15 @@ from ciphermq.client.connection.broker_connection import BrokerConnection
 from ciphermq.client.receiving.consuming.deliveries import ConsumerDeliveries
 from ciphermq.errors import CipherMQError
 from ciphermq.protocol.cmq2 import frames
+from ciphermq.protocol.numbering import MAX_RUNS
 
 _TIMEOUT: Final = 10.0
 """Seconds to wait for the broker's answer about a queue. The receiver delivers nothing
 meanwhile.
 """
+
+_FEW_BATCHES: Final = 4
+"""A queue is small if it has no space for this many full batches of an Outbox."""
 
 _MOST_SWITCHES: Final = 2**64 - 1
 """The largest count of a queue's consumer changes that an Inbox can store. A higher count from the
@@ -71,6 +75,10 @@ class QueueEvidence:
         self.max_tries: int | None = None
         """The queue's limit on delivery attempts, as `ask_max_tries` last fetched it. It is reset
         to None whenever a consumer starts, because the broker then reports the limit itself.
+        """
+        self.is_small = False
+        """Whether the queue's limits leave space for only a few full batches, as `ask_max_tries`
+        last found.
         """
         self.unanswered = 0
         """How many attempts to start a consumer got no answer since the last successful one. The
@@ -137,12 +145,16 @@ class QueueEvidence:
         return consumer if consumer is not None and consumer.connection.alive else None
 
     async def ask_max_tries(self) -> None:
-        """Bring `max_tries` up to date, if the broker answers."""
+        """Bring `max_tries` and `is_small` up to date, if the broker answers."""
         if (consumer := self._live_consumer()) is not None:
             row = await _queue_row(consumer.connection, self.queue)
             # The broker's row omits properties that have their default values.
             if row:
                 self.max_tries = max(_number(row, "max_tries"), 0) or limits.MAX_TRIES
+                self.is_small = (
+                    0 < _number(row, "max_messages") < _FEW_BATCHES * MAX_RUNS
+                    or 0 < _number(row, "max_bytes") < _FEW_BATCHES * limits.COMMON_PLAINTEXT
+                )
 
     async def has_other_consumers(self) -> bool:
         """Ask the broker whether the queue has other consumers. Return False without an answer.
