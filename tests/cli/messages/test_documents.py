@@ -151,7 +151,8 @@ def test_a_large_document_takes_effect_once_after_a_crash(step, is_taken) -> Non
     assert received() == [LARGE]
 
 
-def test_a_large_document_that_changes_meanwhile_is_not_sent_as_the_old_one(capsys) -> None:
+@pytest.mark.parametrize("later", [LARGE[::-1], LARGE], ids=["changed", "restored"])
+def test_a_large_document_that_changes_meanwhile_is_not_sent_as_the_old_one(later, capsys) -> None:
     Path("in").write_bytes(LARGE)
     read_through = large_document.LargeDocument.read_through
 
@@ -163,8 +164,9 @@ def test_a_large_document_that_changes_meanwhile_is_not_sent_as_the_old_one(caps
         patch.setattr(document_run.LargeDocument, "read_through", change_afterwards)
         assert send("bob", "in", "--whole", "--outbox", "a/outbox") == 2
     assert "has changed" in capsys.readouterr().err
+    Path("in").write_bytes(later)
     sent("in")
-    assert received() == [LARGE[::-1]]
+    assert received() == [later]
 
 
 def test_an_entry_is_pruned_only_if_no_run_has_met_it() -> None:

@@ -8,7 +8,7 @@ import sqlite3
 import subprocess
 import sys
 import threading
-from base64 import b64encode
+from base64 import encodebytes
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing
 from pathlib import Path
@@ -41,15 +41,15 @@ def broker(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Temporar
 
 
 @pytest.fixture
-def send(broker: TemporaryBroker, capsys: pytest.CaptureFixture[str]) -> Send:
+def send(broker: TemporaryBroker, capfd: pytest.CaptureFixture[str]) -> Send:
     """Run the command on some lines, and return its status, its answers and its standard error."""
 
     def send(lines: list[Line | bytes], *words: str, to: str = "bob"):
         encoded = (each if isinstance(each, bytes) else json.dumps(each).encode() for each in lines)
         Path("in").write_bytes(b"\n".join(encoded))
-        capsys.readouterr()
+        capfd.readouterr()
         status = run(["send", to, "in", "--json-lines", *words])
-        out, err = capsys.readouterr()
+        out, err = capfd.readouterr()
         printed = map(json.loads, out.splitlines())
         return status, [line for line in printed if "outcome" not in line], err
 
@@ -61,13 +61,18 @@ class Child:
 
     def __init__(self, stack: ExitStack, *words: str, to: str = "bob") -> None:
         command = [sys.executable, "-m", "ciphermq", "send", to, "--json-lines", *words]
-        pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "bufsize": 0}
+        pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
         self.process = stack.enter_context(subprocess.Popen(command, **pipes))
         stack.callback(self.process.kill)
         self.outcomes: dict[str, str] = {}
 
-    def ask(self, line: Line) -> Line:
-        self.process.stdin.write(json.dumps(line).encode() + b"\n")
+    def ask(self, line: Line, times: int = 1) -> Line:
+        """Write a line several times, and return the last answer."""
+        self.process.stdin.write((json.dumps(line).encode() + b"\n") * times)
+        self.process.stdin.flush()
+        return [self._answer() for _ in range(times)][-1]
+
+    def _answer(self) -> Line:
         while "outcome" in (answer := self._read()):
             pass
         return answer
@@ -110,6 +115,10 @@ def test_each_line_gets_its_answer_and_a_bad_line_stops_nothing(broker, send, wo
         {"payload_base64": "*"},
         {"payload": "a", "kye": "1"},
         {"payload": "a", "id": 1.5},
+        {"payload": "a", "id": ""},
+        {"payload": None},
+        {"payload_base64": "é"},
+        {"payload": "cut \ud83d"},
         {"payload": "a", "headers": {"n": 1}},
         {"payload": "a", "headers": {"n": "x" * 100_000}},
         {"payload": "x" * (LONGEST_JSON_LINE + 200_000)},
@@ -118,10 +127,12 @@ def test_each_line_gets_its_answer_and_a_bad_line_stops_nothing(broker, send, wo
     ]
     lines: list[Line | bytes] = [b'\xef\xbb\xbf{"payload": "", "content_type": null}\r']
     for number, line in enumerate(bad):
-        payload = b64encode(bytes([255, number])).decode()
+        payload = encodebytes(bytes([255, number])).decode()
         lines += [line, {"payload_base64": payload, "headers": {"n": str(number)}}]
-    status, answers, _ = send(lines, *words, "--ttl", "1h", "-H", "n=none", "-H", "lab=7")
-    assert status == 0
+    status, answers, said = send(lines, *words, "--ttl", "1h", "-H", "n=none", "-H", "lab=7")
+    assert status == 2
+    assert f"{len(bad)} of {len(lines)} lines failed. The first was line 2" in said
+    assert "surrogate" in answers[lines.index({"payload": "cut \ud83d"})]["message"]
     assert ["error" in answer for answer in answers] == [False] + [True, False] * len(bad)
     messages = take(broker, len(bad) + 1)
     assert [message.id for message in messages] == [answer["id"] for answer in answers[::2]]
@@ -204,6 +215,30 @@ def test_outcomes_are_printed_after_their_table_was_pruned(broker, stack) -> Non
     assert child.process.wait(60) == 0
 
 
+def test_lines_are_stored_before_the_broker_is_first_reached(broker, stack) -> None:
+    broker.stop()
+    lines = [{"id": n, "key": n % 2, "payload": str(n)} for n in range(4)]
+    killed = Child(stack, *OUTBOX)
+    ids = [killed.ask(line)["id"] for line in lines[:3]]
+    killed.process.kill()
+    child = Child(stack, *OUTBOX)
+    assert child.ask(lines[2]) == {"id": ids[2], "duplicate": True}
+    ids.append(child.ask(lines[3])["id"])
+    child.process.stdin.close()
+    broker.start()
+    assert sorted(message.id for message in take(broker, 4)) == sorted(ids)
+    assert child.process.wait(60) == 0
+
+
+def test_unread_outcomes_stop_neither_the_relay_nor_a_long_line(broker, stack) -> None:
+    child = Child(stack, *OUTBOX)
+    child.ask({"payload": ""}, times=2000)  # the outcomes are more than a pipe holds
+    child.ask({"payload": "", "key": 1}, times=2)
+    take(broker, 2002)  # the last message is sent only after the receipt of the one before
+    assert child.outcomes == {}
+    assert "id" in child.ask({"payload": "x" * 500_000})
+
+
 def test_ids_work_through_an_exchange(broker, send) -> None:
     with broker.connect_sync("alice") as alice:
         alice.declare_exchange("alice/events", "fanout")
@@ -213,7 +248,7 @@ def test_ids_work_through_an_exchange(broker, send) -> None:
     status, (first, second, keyed), _ = send(
         lines, *OUTBOX, "--exchange", "alice/events", to="alice"
     )
-    assert (status, second, keyed["error"]) == (0, first | {"duplicate": True}, "usage")
+    assert (status, second, keyed["error"]) == (2, first | {"duplicate": True}, "usage")
     assert broker.connect_sync("alice").queue_info("alice")["messages_ready"] == 1
 
 

@@ -34,7 +34,7 @@ from ciphermq.client.outbox.options import LARGEST_ROW
 from ciphermq.client.payloads.record import UploadRecord
 from ciphermq.client.sending.outgoing import due_ms, expiry_ms, outgoing_message
 from ciphermq.client.sending.sender import send_recorded
-from ciphermq.errors import BatchTooLarge
+from ciphermq.errors import BatchTooLarge, UsageError
 from ciphermq.protocol.body import encoded_size
 from ciphermq.protocol.message import OutgoingMessage
 
@@ -81,7 +81,7 @@ class DocumentRun(OutboxRun):
         return self._outbox.path.resolve().parent
 
     async def _add_input(self) -> None:
-        self._index = SentIndex(self._outbox, self._client)
+        self._index = SentIndex(self._outbox)
         with self._outbox.transaction() as database:
             for destination, file, fingerprint in take_whole_inputs(database):
                 self._remember(database, [destination, fingerprint], file)
@@ -91,7 +91,7 @@ class DocumentRun(OutboxRun):
                     said = f"ciphermq: {_title(source)} was sent before, and is not sent again"
                     print(said, file=sys.stderr)
             self.total += 1
-        await self._index.tidy()
+        await self._index.tidy(self._client)
 
     async def _send_document(self, source: Input) -> bool:
         """Add the document to the Outbox, or send a large one. Return False if it was sent."""
@@ -136,7 +136,14 @@ class DocumentRun(OutboxRun):
                 due = due_ms(message.sent_ms, plan.delay, plan.at, expires)
                 record = _DocumentUpload(None if known is None else known.upload, store)
                 sender = plan.sender(self._client)
-                await send_recorded(sender, document, message, record, self._advance, due)
+                try:
+                    await send_recorded(sender, document, message, record, self._advance, due)
+                except UsageError:
+                    # If the document has changed, the broker may have chunks of the other content.
+                    # So a later run that meets the first content again must begin a new upload.
+                    if not record.batch_id:
+                        _DocumentUpload(None, store)
+                    raise
                 self.confirmed += 1
                 warn(
                     f"{_title(source)} has more than 1 MiB, so the Outbox keeps no copy and gets "

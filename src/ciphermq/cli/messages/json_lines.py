@@ -7,15 +7,15 @@ from __future__ import annotations
 
 import asyncio
 import codecs
-import json
-import sys
-from collections.abc import AsyncIterator, Iterable
+import re
+from collections.abc import AsyncIterator
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 import msgspec
 
 from ciphermq._common import limits
 from ciphermq._common.decoding import UNDECODABLE
+from ciphermq.cli.messages.json_output import Answer, JsonOutput
 from ciphermq.errors import BatchTooLarge, CipherMQError, UsageError
 
 if TYPE_CHECKING:
@@ -32,14 +32,14 @@ escaped.
 _READ_SIZE: Final = 64 * limits.KIB
 """The lines of one read are stored together, so this size limits how long an answer takes."""
 
-Answer = dict[str, object]
+_SURROGATE: Final = re.compile(rb"\\ud[89a-f]", re.IGNORECASE)
 
 
 class _Members(msgspec.Struct, forbid_unknown_fields=True):
     """An input line. An unknown member is refused, because a misspelt `key` would lose order."""
 
     payload: str | None = None
-    payload_base64: bytes | None = None
+    payload_base64: str | None = None
     headers: dict[str, str] | None = None
     content_type: str | None = None
     key: str | int | None = None
@@ -70,10 +70,19 @@ def _parse(line: bytes, plan: SendPlan) -> ParsedLine:
     try:
         found = _decode(line.removeprefix(codecs.BOM_UTF8))
     except UNDECODABLE as error:
-        return UsageError(f'the line must be UTF-8 JSON such as {{"payload": "text"}}: {error}')
-    payload = found.payload_base64 if found.payload is None else found.payload.encode()
-    if payload is None or None not in (found.payload, found.payload_base64):
+        cause = str(error)
+        # msgspec reports a lone surrogate near the line's end as truncated input.
+        if "truncated" in cause and _SURROGATE.search(line):
+            cause += ", or a text has half of a surrogate pair"
+        return UsageError(f'the line must be UTF-8 JSON such as {{"payload": "text"}}: {cause}')
+    if (found.payload is None) == (found.payload_base64 is None):
         return UsageError("the line must have either `payload` or `payload_base64`")
+    try:
+        payload = _payload(found)
+    except UNDECODABLE:
+        return UsageError("`payload_base64` must be base64 with + and /, padded with =")
+    if found.id == "":  # an unset text in Go, which would make all equal messages duplicates
+        return UsageError("`id` is empty: give each message its own id, or leave `id` out")
     if plan.outbox is None and (found.key, found.id) != (None, None):
         return UsageError("`key` and `id` need --outbox")
     return JsonMessage(
@@ -83,6 +92,13 @@ def _parse(line: bytes, plan: SendPlan) -> ParsedLine:
         key=None if found.key is None else str(found.key),
         callers_id=None if found.id is None else str(found.id),
     )
+
+
+def _payload(found: _Members) -> bytes:
+    if found.payload_base64 is None:
+        return (found.payload or "").encode()
+    # Ruby, Perl and the command `base64` break base64 into lines.
+    return msgspec.convert("".join(found.payload_base64.split()), bytes)
 
 
 async def read_messages(source: Input, plan: SendPlan) -> AsyncIterator[list[ParsedLine]]:
@@ -101,24 +117,14 @@ async def read_messages(source: Input, plan: SendPlan) -> AsyncIterator[list[Par
         yield [_parse(bytes(rest), plan)]
 
 
-def refusal(error: CipherMQError) -> Answer:
-    """Return the answer to a line that has failed."""
-    return {"error": error.code, "message": str(error)}
-
-
-def write_lines(lines: Iterable[Answer]) -> None:
-    """Print lines of JSON. A caller that doesn't read them holds the command up."""
-    if text := "".join(f"{json.dumps(line)}\n" for line in lines):
-        sys.stdout.write(text)
-        sys.stdout.flush()
-
-
-async def send_json_directly(plan: SendPlan, source: Input, client: Client) -> None:
+async def send_json_directly(
+    plan: SendPlan, source: Input, client: Client, output: JsonOutput
+) -> None:
     """Send each line's message, and answer when the broker has confirmed it."""
     sender = plan.sender(client)
     async for lines in read_messages(source, plan):
         posted = [await _post(sender, line, plan) for line in lines]
-        write_lines([await _confirmation(each) for each in posted])
+        await output.print_answers([await _confirmation(each) for each in posted])
 
 
 async def _post(
@@ -140,8 +146,8 @@ async def _post(
 
 async def _confirmation(posted: asyncio.Future[str] | CipherMQError) -> Answer:
     if isinstance(posted, CipherMQError):
-        return refusal(posted)
+        return posted
     try:
         return {"id": await posted}
     except CipherMQError as error:
-        return refusal(error)
+        return error

@@ -3,6 +3,8 @@
 The lines of one read share a transaction, together with the entries of their callers' ids in the
 `SentIndex`. They are answered after its commit. So a caller that repeats every unanswered line
 after a kill loses no message and doubles none.
+
+Storing needs no broker. So the command connects in the background, and takes lines meanwhile.
 """
 
 from __future__ import annotations
@@ -11,23 +13,19 @@ import asyncio
 import json
 import sqlite3
 from collections.abc import Iterator
+from contextlib import AbstractAsyncContextManager
 from hashlib import sha256
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, cast
 
+from ciphermq._common import limits
 from ciphermq._common.clock import now_ms
 from ciphermq._common.hints import shell_words
-from ciphermq.cli.messages.json_lines import (
-    Answer,
-    JsonMessage,
-    ParsedLine,
-    read_messages,
-    refusal,
-    write_lines,
-)
+from ciphermq.cli.messages.json_lines import JsonMessage, ParsedLine, read_messages
+from ciphermq.cli.messages.json_output import Answer, JsonOutput
 from ciphermq.cli.messages.outbox_run import convert_outbox
 from ciphermq.cli.messages.outbox_tidying import shrink
-from ciphermq.cli.messages.outcome_feed import OutcomeFeed, print_outcomes
+from ciphermq.cli.messages.outcome_feed import OutcomeFeed, outcome_lines
 from ciphermq.cli.messages.send_run import SendPlan, warn
 from ciphermq.cli.messages.sent_index import SentIndex
 from ciphermq.client.database.operations import Operation, Sql
@@ -43,6 +41,8 @@ from ciphermq.protocol.message import OutgoingMessage
 if TYPE_CHECKING:
     from ciphermq.cli.messages.input import Input
     from ciphermq.client.client import Client
+    from ciphermq.client.identity.identity import Identity
+    from ciphermq.client.outbox.relay.relay import Relay
 
 _RECEIPTS: Final = Receipts(max_attempts=None)
 """The Outbox's settings. As in a service, a receiver's long outage must not fail any message."""
@@ -51,45 +51,54 @@ _POLL: Final = 0.05
 _TIDY_INTERVAL: Final = 60.0
 
 
-async def send_json_through(plan: SendPlan, file: Path, source: Input, client: Client) -> None:
-    """Send each line's message through the Outbox `file`, and print answers and outcomes."""
-    receipts = False if plan.exchange else _RECEIPTS
-    with Outbox(file, identity=client.identity, receipts=receipts) as outbox:
-        await _JsonOutboxRun(plan, outbox, client).send(source)
-        shrink(outbox)
+def open_outbox(plan: SendPlan, file: Path, identity: Identity) -> Outbox:
+    """Open the Outbox `file` with the settings for a `JsonOutboxRun`."""
+    return Outbox(file, identity=identity, receipts=False if plan.exchange else _RECEIPTS)
 
 
-class _JsonOutboxRun:
+class JsonOutboxRun:
     """One run, which lasts until the input has ended and the broker has every message."""
 
-    def __init__(self, plan: SendPlan, outbox: Outbox, client: Client) -> None:
+    def __init__(self, plan: SendPlan, outbox: Outbox, output: JsonOutput) -> None:
         self._plan = plan
         self._outbox = outbox
         self._store = store_of(outbox)
-        self._client = client
+        self._output = output
         # A wrong option would fail every line, so it ends the command at once.
         SendOptions(**plan.outbox_options).checked(self._store.receipts, now_ms())
-        self._index = SentIndex(outbox, client)
-        self._feed = OutcomeFeed(outbox)
-        # A killed caller's previous child may still be relaying. So we stand by, and store lines
-        # meanwhile.
-        self._relay = client.relay(outbox, standby=True)
+        # Once a line is stored, the file counts as encrypted. So this can't wait for the relay.
+        convert_outbox(outbox, plan)
+        self._index = SentIndex(outbox)
+        self._feed = OutcomeFeed(outbox, output)
+        self._client: Client | None = None
+        self._relay: Relay | None = None
+        """The running relay, or None until the broker has first been reached."""
         self._added = 0
 
-    async def send(self, source: Input) -> None:
+    async def send(self, source: Input, connecting: AbstractAsyncContextManager[Client]) -> None:
         """Answer each line of `source`. Raises `WaitTimeout` if messages stay unsent at the end."""
-        async with self._relay:
-            convert_outbox(self._outbox, self._plan)
-            intake = asyncio.create_task(self._take_input(source))
-            relaying = asyncio.create_task(self._relay.supervise())
-            try:
-                await self._watch(intake, relaying)
-            finally:
-                intake.cancel()
-                relaying.cancel()
-                await asyncio.gather(intake, relaying, return_exceptions=True)
-        while self._feed.print_news():
+        intake = asyncio.create_task(self._take_input(source))
+        relaying = asyncio.create_task(self._run_relay(connecting))
+        try:
+            await self._watch(intake, relaying)
+            await relaying
+        finally:
+            intake.cancel()
+            relaying.cancel()
+            await asyncio.gather(intake, relaying, return_exceptions=True)
+        while await self._feed.print_news():
             pass
+        shrink(self._outbox)
+
+    async def _run_relay(self, connecting: AbstractAsyncContextManager[Client]) -> None:
+        # A killed caller's previous child may still be relaying. So we stand by until it has ended.
+        async with connecting as client, client.relay(self._outbox, standby=True) as relay:
+            self._client, self._relay = client, relay
+            await relay.supervise()
+
+    @property
+    def _confirmed(self) -> int:
+        return 0 if self._relay is None else self._relay.confirmed
 
     # --- lines ------------------------------------------------------------------------------
 
@@ -97,17 +106,17 @@ class _JsonOutboxRun:
         has_warned = False
         async for lines in read_messages(source, self._plan):
             pending = list(map(_check_size, lines))
-            while full := self._store_lines(pending):
+            while full := await self._store_lines(pending):
                 if not has_warned:
                     warn(f"lines wait whenever the Outbox is full: {full}")
                     has_warned = True
                 await asyncio.sleep(_POLL)
             # Messages through an exchange get no receipts, so the Outbox sets no limit for them.
             most = _RECEIPTS.max_messages
-            while self._plan.exchange and self._added - self._relay.confirmed >= most:  # noqa: ASYNC110
+            while self._plan.exchange and self._added - self._confirmed >= most:  # noqa: ASYNC110
                 await asyncio.sleep(_POLL)
 
-    def _store_lines(self, pending: list[ParsedLine]) -> OutboxFull | None:
+    async def _store_lines(self, pending: list[ParsedLine]) -> OutboxFull | None:
         """Store and answer lines, and remove them from `pending`. Return why any remain."""
         answers: list[Answer] = []
         full = None
@@ -115,16 +124,17 @@ class _JsonOutboxRun:
             try:
                 for group in _groups(pending):
                     if isinstance(group, CipherMQError):
-                        answers.append(refusal(group))
+                        answers.append(group)
                     else:
                         answers += self._add(database, group)
             except OutboxFull as error:  # it is raised before anything of the group is written
                 full = error
         del pending[: len(answers)]
-        write_lines(answers)
-        # The caller may have been killed before it read the outcome of the first such line.
-        repeated = (str(answer["id"]) for answer in answers if "duplicate" in answer)
-        print_outcomes(self._store.read(outcomes.state(each)) for each in repeated)
+        # The caller may have been killed before it read the outcome of a duplicate's first line.
+        stored = (answer for answer in answers if not isinstance(answer, CipherMQError))
+        repeated = (str(answer["id"]) for answer in stored if "duplicate" in answer)
+        known = outcome_lines(self._store.read(outcomes.state(each)) for each in repeated)
+        await self._output.print_answers(answers, known)
         return full
 
     def _add(self, database: sqlite3.Connection, group: list[JsonMessage]) -> list[Answer]:
@@ -134,7 +144,7 @@ class _JsonOutboxRun:
         try:
             ids = self._add_new(new) if new else []
         except UsageError as error:
-            return [answer or refusal(error) for answer in known]
+            return [answer or error for answer in known]
         for line, message_id in zip(new, ids, strict=True):
             if line.callers_id is not None:
                 self._index.put(database, self._name(line), [message_id, _digest(line)])
@@ -161,7 +171,7 @@ class _JsonOutboxRun:
         if digest == _digest(line):
             return {"id": message_id, "duplicate": True}
         reason = f"this id came before with another payload, headers or key, as {message_id}"
-        return refusal(UsageError(f"{reason}: give each message its own id"))
+        return UsageError(f"{reason}: give each message its own id")
 
     def _name(self, line: JsonMessage) -> list[object]:
         return ["id", self._plan.destination, line.callers_id]
@@ -169,36 +179,43 @@ class _JsonOutboxRun:
     # --- outcomes, and the end --------------------------------------------------------------
 
     async def _watch(self, intake: asyncio.Task[None], relaying: asyncio.Task[None]) -> None:
-        """Print outcomes until the input has ended and nothing is left to send."""
+        """Print outcomes, and stop the relay once the input has ended and all of it is sent."""
         loop = asyncio.get_running_loop()
-        confirmed, progress_at, tidy_at = 0, loop.time(), loop.time() + _TIDY_INTERVAL
+        progress, progress_at, tidy_at = None, loop.time(), loop.time() + _TIDY_INTERVAL
         while not relaying.done():
-            has_news = self._feed.print_news()
-            if has_news or not intake.done() or confirmed != self._relay.confirmed:
-                confirmed, progress_at = self._relay.confirmed, loop.time()
+            has_news = await self._feed.print_news()
+            relay = self._relay
+            confirmed = None if relay is None else relay.confirmed
+            if has_news or not intake.done() or confirmed != progress:
+                progress, progress_at = confirmed, loop.time()
             if intake.done():
                 intake.result()
-                if not self._store.read(_has_unsent(self._broker_store())):
-                    await self._index.tidy()
+                # Only the broker can tell whether it still has the messages of earlier runs.
+                if relay is not None and not self._store.read(_has_unsent(self._broker_store())):
+                    await self._index.tidy(self._client)
+                    relay.stop()
                     return
-                if loop.time() - progress_at > self._plan.confirm_timeout:
-                    raise self._timeout_error()
+                limit = self._plan.confirm_timeout
+                if relay is None:
+                    limit = max(limit, limits.CONNECT_TIMEOUT)
+                if loop.time() - progress_at > limit:
+                    raise self._timeout_error(limit)
             if loop.time() > tidy_at:
-                await self._index.tidy()
+                await self._index.tidy(self._client)
                 tidy_at = loop.time() + _TIDY_INTERVAL
             await asyncio.sleep(_POLL / 10 if has_news else _POLL)
-        relaying.result()
 
     def _broker_store(self) -> str:
         """Return the id of the connected broker's data, or no text if none is connected."""
-        connection = self._client._context.connection.current  # noqa: SLF001
-        return "" if connection is None else connection.hello.store_id.encode().hex()
+        connection = self._client and self._client._context.connection.current  # noqa: SLF001
+        return connection.hello.store_id.encode().hex() if connection else ""
 
-    def _timeout_error(self) -> WaitTimeout:
+    def _timeout_error(self, limit: float) -> WaitTimeout:
         status = self._outbox.status()
-        cause = self._relay.refusal or ("" if self._client.connected else "it is not connected")
+        is_connected = self._client is not None and self._client.connected
+        cause = self._relay and self._relay.refusal if is_connected else "it is not connected"
         return WaitTimeout(
-            f"no progress within {self._plan.confirm_timeout:g} s. These messages stay stored, and "
+            f"no progress within {limit:g} s. These messages stay stored, and "
             f"the next run goes on with them: {status.held} held by their ordering keys, "
             f"{status.waiting} not confirmed by the broker{f' ({cause})' if cause else ''}, and "
             f"{status.owed} without a receipt. "

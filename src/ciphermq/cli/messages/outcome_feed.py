@@ -7,10 +7,11 @@ one has missed.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
+from itertools import chain
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from ciphermq.cli.messages.json_lines import Answer, write_lines
+from ciphermq.cli.messages.json_output import JsonOutput, Line
 from ciphermq.client.database.operations import Operation, Sql
 from ciphermq.client.outbox import marks
 from ciphermq.client.outbox.base import store_of
@@ -38,29 +39,44 @@ class _FeedPlace(NamedTuple):
 class OutcomeFeed:
     """Prints a line for each message that is done, rejected or failed."""
 
-    def __init__(self, outbox: Outbox) -> None:
+    def __init__(self, outbox: Outbox, output: JsonOutput) -> None:
+        self._output = output
         self._store = store_of(outbox)
         names = map(_MARK.format, _FeedPlace._fields)
         self._place = _FeedPlace(*(self._store.read(marks.read(name)) or 0 for name in names))
 
-    def print_news(self) -> bool:
+    async def print_news(self) -> bool:
         """Print the next of the new outcomes. Return whether there were any."""
         place, changed = self._store.read(_read_news(self._place))
         if changed:
-            for base, bits in changed.items():
-                print_outcomes(self._store.read(states(base, bits)))
+            for rows in _in_parts(changed):
+                found = (self._store.read(states(base, bits)) for base, bits in rows)
+                await self._output.print_outcomes(outcome_lines(chain.from_iterable(found)))
             self._store.write(_store_place(place))
         self._place = place
         return bool(changed)
 
 
-def print_outcomes(messages: Iterable[MessageState]) -> None:
-    """Print the outcomes of those messages that await no further receipt."""
-    write_lines(_line(each) for each in messages if each.status in ("done", "rejected", "failed"))
+def _in_parts(changed: dict[bytes, int]) -> Iterator[list[tuple[bytes, int]]]:
+    """Yield rows with about a page of messages together, because each print starts a thread."""
+    rows: list[tuple[bytes, int]] = []
+    messages = 0
+    for base, bits in changed.items():
+        rows.append((base, bits))
+        messages += bits.bit_count()
+        if messages >= _PAGE:
+            yield rows
+            rows, messages = [], 0
+    yield rows
 
 
-def _line(state: MessageState) -> Answer:
-    line: Answer = {"outcome": state.status, "id": state.message_id}
+def outcome_lines(messages: Iterable[MessageState]) -> list[Line]:
+    """Return the outcomes of those messages that await no further receipt."""
+    return [_line(each) for each in messages if each.status in ("done", "rejected", "failed")]
+
+
+def _line(state: MessageState) -> Line:
+    line: Line = {"outcome": state.status, "id": state.message_id}
     return line | {"error": state.code, "message": state.detail} if state.code else line
 
 

@@ -65,10 +65,9 @@ _TABLES: Final = (
 class SentIndex:
     """The index of one Outbox. Its entries are read and written in the caller's transaction."""
 
-    def __init__(self, outbox: Outbox, client: Client) -> None:
+    def __init__(self, outbox: Outbox) -> None:
         """Open the index, or create it. Raises `StoreError` if its secret can't be decrypted."""
         self._outbox = outbox
-        self._client = client
         self._keys = cast("AddingKey", store_of(outbox).keys)
         self._stored_under = b""
         key = self._keys.get()
@@ -113,33 +112,25 @@ class SentIndex:
 
     # --- upkeep -----------------------------------------------------------------------------
 
-    async def tidy(self) -> None:
-        """Follow the identity's keys, and delete the entries that no run has met for long."""
+    async def tidy(self, client: Client | None) -> None:
+        """Follow the identity's keys, and delete the entries that no run has met for long.
+
+        A wrong clock must not make us forget any. So entries are deleted only while the broker of
+        `client` confirms the time.
+        """
         if (key := self._keys.get()).id != self._stored_under:
             with self._outbox.transaction() as database:
                 self._store_secret(database, key)
             self._hold(key)
         pruned = _PRUNED_TOGETHER
-        while pruned == _PRUNED_TOGETHER:
+        while pruned == _PRUNED_TOGETHER and client is not None and _is_clock_right(client):
             with self._outbox.transaction() as database:
                 pruned = database.execute(
                     "DELETE FROM ciphermq_sent WHERE digest IN"
                     " (SELECT digest FROM ciphermq_sent WHERE met_day < ? LIMIT ?)",
-                    (self._first_day(), _PRUNED_TOGETHER),
+                    (_first_day(), _PRUNED_TOGETHER),
                 ).rowcount
             await asyncio.sleep(0)
-
-    def _first_day(self) -> int:
-        """Return the oldest day whose entries stay. A wrong clock must not make us forget any."""
-        now = now_ms()
-        broker_clock = self._client._context.connection.broker_clock  # noqa: SLF001
-        if broker_clock is None:
-            return 0
-        try:
-            broker_clock.check(now)
-        except ClockWrong:
-            return 0
-        return (now - SENT_REMEMBERED * 1000) // DAY_MS
 
     # --- the secret -------------------------------------------------------------------------
 
@@ -151,7 +142,7 @@ class SentIndex:
             return None if row is None else self._open_key(row[0]).decrypt(row[1], _SECRET_CLAIMS)
         except CipherMQError as error:
             recent = "SELECT 1 FROM ciphermq_sent WHERE met_day >= ?"
-            if not database.execute(recent, (self._first_day(),)).fetchone():
+            if not database.execute(recent, (_first_day(),)).fetchone():
                 return None
             raise StoreError(
                 f"{self._outbox.path} can't tell what was sent before: {error}. Use the identity "
@@ -180,3 +171,19 @@ class SentIndex:
         if isinstance(keys := self._keys.identity.keys, ScheduledKeys):
             day = keys.first_day_of({read_header(key.sealed).receivers[0].key_id})
             write_hold(keys, f"{self._outbox.path} (what `ciphermq send` has sent)", day or 0)
+
+
+def _first_day() -> int:
+    """Return the oldest day whose entries stay."""
+    return (now_ms() - SENT_REMEMBERED * 1000) // DAY_MS
+
+
+def _is_clock_right(client: Client) -> bool:
+    broker_clock = client._context.connection.broker_clock  # noqa: SLF001
+    if broker_clock is None:
+        return False
+    try:
+        broker_clock.check(now_ms())
+    except ClockWrong:
+        return False
+    return True

@@ -1,0 +1,67 @@
+"""The standard output of ``ciphermq send --json-lines``: answers, and outcomes between them."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import os
+import sys
+from collections.abc import Iterable, Sequence
+
+from ciphermq._common.process.threads import in_daemon_thread
+from ciphermq.errors import CipherMQError
+
+Line = dict[str, object]
+Answer = Line | CipherMQError
+
+
+class JsonOutput:
+    """Prints lines of JSON in the order of the calls, and remembers the input lines that failed."""
+
+    def __init__(self) -> None:
+        self._lock = asyncio.Lock()
+        self._answered = 0
+        self._failed = 0
+        self._first_failure: tuple[int, CipherMQError] | None = None
+
+    async def print_answers(self, answers: Sequence[Answer], outcomes: Iterable[Line] = ()) -> None:
+        """Answer the next input lines. A caller that doesn't read answers holds the command up."""
+        lines = [*map(self._count, answers), *outcomes]
+        async with self._lock:
+            _write(lines)
+
+    async def print_outcomes(self, outcomes: Sequence[Line]) -> None:
+        """Print outcomes, and let the event loop run until the caller has room for them.
+
+        A caller may read only while it awaits an answer, so outcomes can fill the pipe. The command
+        must go on relaying then. It must also take the next line, or a caller that writes a long
+        line would never come to read.
+        """
+        if outcomes:
+            async with self._lock:
+                await in_daemon_thread(lambda: _write(outcomes))
+
+    def raise_first_failure(self) -> None:
+        """Raise the error of the first line that failed, if any, for the command's exit status."""
+        if self._first_failure is not None:
+            number, error = self._first_failure
+            said = f"{self._failed} of {self._answered} lines failed. The first was line {number}:"
+            print(f"ciphermq: {said}", file=sys.stderr)
+            raise error
+
+    def _count(self, answer: Answer) -> Line:
+        """Count an answer, and return its line."""
+        self._answered += 1
+        if not isinstance(answer, CipherMQError):
+            return answer
+        self._failed += 1
+        self._first_failure = self._first_failure or (self._answered, answer)
+        return {"error": answer.code, "message": str(answer)}
+
+
+def _write(lines: Iterable[Line]) -> None:
+    # A thread that is blocked in `sys.stdout` holds its lock, which would keep Python from exiting.
+    # So we write to the descriptor.
+    rest = memoryview("".join(f"{json.dumps(line)}\n" for line in lines).encode())
+    while rest:
+        rest = rest[os.write(sys.stdout.fileno(), rest) :]
