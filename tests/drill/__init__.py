@@ -1,1 +1,1 @@
-"""Runs the example shop through outages and emergencies: see docs/internals/drill.md."""
+"""Runs the example shop through outages and emergencies: see README.md."""

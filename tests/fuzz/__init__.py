@@ -1,1 +1,1 @@
-"""Coverage-guided fuzzing of our parsers. docs/internals/fuzzing.md says how to run it."""
+"""Coverage-guided fuzzing of our parsers. README.md says how to run it."""

@@ -17,7 +17,8 @@ import typer.main
 from support.user.pages import anchors, section
 
 ROOT = Path(__file__).resolve().parents[2]
-PAGES = sorted([*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md"), *ROOT.glob("examples/*/*.md")])
+PATTERNS = ("*.md", "docs/**/*.md", "examples/*/*.md", "tests/*/README.md", "bench/README.md")
+PAGES = sorted(page for pattern in PATTERNS for page in ROOT.glob(pattern))
 FENCE = re.compile(r"^```(\w*)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 
 
@@ -89,6 +90,21 @@ def test_the_map_of_the_code_is_right() -> None:
     named -= {"src/ciphermq/", "tests/"}
     assert len(named) > 30
     assert {one for one in named if not (ROOT / "src/ciphermq" / one).exists()} == set()
+
+
+def test_the_modules_that_a_package_names_exist() -> None:
+    source = ROOT / "src/ciphermq"
+    named = [
+        (path.parent, name)
+        for path in source.rglob("__init__.py")
+        for name in re.findall(r"(?<!`)`([\w/]+(?:\.py|/))`", path.read_text())
+    ]
+    assert len(named) > 100
+    assert [
+        (name_of(package), name)
+        for package, name in named
+        if not any((folder / name).exists() for folder in (package, source, ROOT))
+    ] == []
 
 
 # --- commands -----------------------------------------------------------------------------------

@@ -1,1 +1,1 @@
-"""Deterministic simulation of the queue: see docs/internals/simulation.md."""
+"""Deterministic simulation of the queue: see README.md."""

@@ -13,6 +13,12 @@ nothing. Deleting an extension's folder also removes its registrations.
 
 Only this package's own folders are read. Using Python's entry points instead would let any
 installed distribution put its code into a process that holds private keys.
+
+A broker needs the extension ``v1`` as long as it replays any CipherMQ 1.x message from its journal
+at its start, even an acked or purged message. In three cases, a missing extension doesn't raise
+`NotInstalled`. Without ``cluster``, a server with PostgreSQL only warns that it shares no CRLs.
+Without ``proxy``, ``ciphermq-proxy-ctl vhost move`` fails with Python's own error. And ``ciphermq
+service install proxy`` doesn't check for ``amqp`` and ``tables``.
 """
 
 from __future__ import annotations

@@ -4,6 +4,9 @@ Kombu finds transports in a table of URL schemes, and has no entry points for ad
 does load entry points for message formats. So this package registers itself as a format. When Kombu
 imports the package to load that format, the package adds the scheme ``cmq`` to the table. A program
 that uses only Kombu's `Connection` loads no formats, and must import this package itself.
+
+Begin at `transport.py`. `tasks.py` runs tasks in transactions, and `follow_ups.py` has what follows
+a task.
 """
 
 from __future__ import annotations

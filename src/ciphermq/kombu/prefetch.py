@@ -9,6 +9,9 @@ busy for an hour must not hold these excess messages, so it requeues them for ot
 To make excess messages rare, the channel grants its free capacity as credit to one queue at a time,
 round-robin. It waits briefly for a message before it grants credit to the next queue too. All of
 this runs in the client's thread.
+
+Granting credit for several tasks at a time would save a frame for each task. But the credit also
+flushes the previous task's ack, and a delayed ack would let that task run twice after a crash.
 """
 
 from __future__ import annotations

@@ -5,6 +5,9 @@ consumer. A later thread or greenlet can get the same id, and so the same queue.
 then split the results between the old and the new consumer until the old one is garbage-collected,
 which under gevent never happens. So when a thread first calls a task, it cancels the consumers that
 earlier threads have left on its queue.
+
+Acking a result when it arrives would save a hand-off between threads. But results that nobody reads
+would then fill the caller's memory, and be lost when their consumer is cancelled.
 """
 
 from __future__ import annotations

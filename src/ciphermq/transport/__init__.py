@@ -6,4 +6,7 @@ name that TLS has negotiated (ALPN). A `TlsConnection` carries bytes; a `FrameCo
 it carries the frames of ``cmq/2``, and detects a dead peer with heartbeats.
 
 TCP is built in. Other transports, such as ZeroMQ, register in `extensions`.
+
+`happy_eyeballs.py` connects to a host name with several addresses, and `asyncpg_loop.py` makes
+asyncpg do the same.
 """

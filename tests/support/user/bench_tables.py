@@ -6,7 +6,7 @@ import re
 from pathlib import Path
 
 DOCS = Path(__file__).resolve().parents[3] / "docs"
-PAGES = ("reference/speed.md", "internals/performance.md", "internals/tables.md")
+PAGES = ("reference/speed.md", "../bench/README.md", "internals/tables.md")
 _COMMAND = re.compile(r"^`make bench ARGS='?([a-z][a-z-]*)", re.M)
 _TABLE = re.compile(r"(?:^\|.*\n)+", re.M)
 

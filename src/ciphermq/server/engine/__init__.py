@@ -1,1 +1,4 @@
-"""Stores queues and delivers their messages, behind one interface (`interface`)."""
+"""Stores queues and delivers their messages, behind one interface (`interface`).
+
+Another kind of queue storage implements `interface.py`. `clock.py` deals with clock jumps.
+"""

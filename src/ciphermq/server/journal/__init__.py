@@ -1,4 +1,7 @@
-"""The journal, a durable log of records in segment files. It is independent of the broker."""
+"""The journal, a durable log of records in segment files. It is independent of the broker.
+
+Begin at `writer.py`, which decides what survives a crash. `disk.py` has the file operations.
+"""
 
 from ciphermq.server.journal.disk import Buffer, Files, OsFiles
 from ciphermq.server.journal.format import Location

@@ -1,1 +1,5 @@
-"""Serves one client's connection, from its first frame to its end."""
+"""Serves one client's connection, from its first frame to its end.
+
+Begin at `session.py`. `client_failover.py` moves clients off a server that is cut off from its
+cluster.
+"""

@@ -1,6 +1,9 @@
 """The table of claims (leases on messages), and the operations on one claim at a time.
 
 A worker on PostgreSQL changes several claims in each statement, with the rule of `on_conflict`.
+
+Claims have their own table and version, because older replicas would break if the Inbox's tables
+changed: they insert without naming the columns, and refuse a higher schema version.
 """
 
 from __future__ import annotations
