@@ -55,9 +55,7 @@ def test_every_page_is_in_the_navigation_once() -> None:
 
 def test_the_readme_begins_with_the_installation_the_demo_and_the_tests() -> None:
     typed = re.findall(r"^\$ (.*?)(?: +#.*)?$", (ROOT / "README.md").read_text(), re.MULTILINE)
-    assert typed[1] == "pip install ."
-    assert typed[2].startswith("pip install git+")
-    assert typed[3:5] == ["make demo", "make test"]
+    assert typed[1:4] == ["pip install .", "make demo", "make test"]
 
 
 def test_the_figures_of_the_readme_are_on_the_speed_page() -> None:

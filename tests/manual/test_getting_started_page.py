@@ -29,12 +29,21 @@ def on_a_free_port(init: str) -> str:
 
 
 def test_the_readmes_commands_bill_an_order(terminals: Terminals) -> None:
-    *_, start, send = commands(ROOT / "README.md")
-    terminals.save("billing.py", *programs(ROOT / "README.md"))
-    dev = terminals.start(f"{start} --port {free_port()}").shows(SERVICE_READY)
+    readme = ROOT / "README.md"
+    start, send, grep = commands(readme, "Write a service")
+    for name, program in zip(("shop.py", "billing.py"), programs(readme), strict=True):
+        terminals.save(name, program)
+    dev = terminals.start(f"{start} --port {free_port()}")
+    dev.until(lambda: dev.output.count(SERVICE_READY) == 2)
     terminals.run(send)
-    dev.shows("billed order 1").stop()
-    assert terminals.rows("billing.db", "invoices") == [(1,)]
+    dev.shows("billed two chairs").stop()
+    assert terminals.rows("billing.db", "invoices") == [("two chairs",)]
+    assert terminals.start(grep).wait(status=1) == ""
+
+
+def test_the_readme_starts_the_ready_made_programs_as_their_guide_does() -> None:
+    shown = commands(ROOT / "README.md", "Send lines without writing code")
+    assert shown == commands("start/sender-and-receiver", "Send a line")
 
 
 @pytest.mark.slow

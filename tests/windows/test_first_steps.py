@@ -45,17 +45,20 @@ def test_the_demo_loses_nothing_and_leaves_no_files(terminals: PowerShells) -> N
 
 
 def test_the_readmes_commands_bill_an_order(terminals: PowerShells) -> None:
-    *_, start, send = commands(ROOT / "README.md")
-    terminals.save("billing.py", *programs(ROOT / "README.md"))
-    dev = terminals.start(f"{start} --port {free_port()}").shows(SERVICE_READY)
-    terminals.run(send)
-    dev.shows("billed order 1")
-
-    terminals.save("billing.py", programs(ROOT / "README.md")[0].replace("billed", "charged"))
+    start, send, _grep = commands(ROOT / "README.md", "Write a service")
+    shop, billing = programs(ROOT / "README.md")
+    terminals.save("shop.py", shop)
+    terminals.save("billing.py", billing)
+    dev = terminals.start(f"{start} --port {free_port()}")
     dev.until(lambda: dev.output.count(SERVICE_READY) == 2)
-    terminals.run(send.replace("1", "2"))
-    dev.shows("charged order 2").stop()
-    assert terminals.rows("billing.db", "invoices") == [(1,), (2,)]
+    terminals.run(send)
+    dev.shows("billed two chairs")
+
+    terminals.save("billing.py", billing.replace("billed", "charged"))
+    dev.until(lambda: dev.output.count(SERVICE_READY) >= 3)
+    terminals.run(send.replace("two chairs", "one desk"))
+    dev.shows("charged one desk").stop()
+    assert terminals.rows("billing.db", "invoices") == [("two chairs",), ("one desk",)]
 
 
 def test_the_tutorial_bills_both_orders(terminals: PowerShells) -> None:
