@@ -67,7 +67,8 @@ def query(statement: str) -> list[tuple[object, ...]]:
 def test_a_rerun_has_no_effect_and_says_so(content, capsys) -> None:
     Path("DOE_JANE").write_bytes(content)
     sent("DOE_JANE", "-H", "a=1", "-H", "b=2")
-    assert ("no receipt" in capsys.readouterr().err) == (content is LARGE)
+    warned = capsys.readouterr().err
+    assert ("no receipt" in warned) == ("max_size" in warned) == (content is LARGE)
     sent("DOE_JANE", "-H", "b=2", "-H", "a=1")
     assert "DOE_JANE was sent before" in capsys.readouterr().err
     assert received() == [content]
@@ -115,6 +116,13 @@ def test_equal_content_from_a_pipe_is_a_rerun(content) -> None:
         sent(str(pipe))
         writer.join()
     assert received() == [content, content + b"!"]
+
+
+def test_an_empty_standard_input_is_a_document_only_with_a_header(broker) -> None:
+    command = [sys.executable, "-m", "ciphermq", "send", "bob", "--whole", "-i", "alice"]
+    for headers, waiting in (([], 0), (["-H", "event=end-of-day"], 1)):
+        subprocess.run([*command, "--outbox", "a/outbox", *headers], input=b"", check=True)
+        assert broker.queue("bob") == (waiting, 0)
 
 
 @pytest.mark.parametrize("options", [[], ["--outbox", "a/outbox"]], ids=["direct", "outbox"])

@@ -87,16 +87,24 @@ class DocumentRun(OutboxRun):
                 self._remember(database, [destination, fingerprint], file)
         for name in self._plan.files:
             with closing(Input(name)) as source:
-                if not await self._send_document(source):
+                head = await self._read_head(source)
+                # With an empty folder, `xargs` and `nullglob` name no file. The command then reads
+                # cron's empty standard input, which is not meant as a message.
+                if name == STANDARD_INPUT and not head and not self._plan.headers:
+                    print("ciphermq: standard input is empty, and is not sent", file=sys.stderr)
+                    continue
+                if not await self._send_document(source, head):
                     said = f"ciphermq: {_title(source)} was sent before, and is not sent again"
                     print(said, file=sys.stderr)
             self.total += 1
         await self._index.tidy(self._client)
 
-    async def _send_document(self, source: Input) -> bool:
+    async def _read_head(self, source: Input) -> bytes:
+        return await self._read_unless_relay_fails(source.reading(lambda: _read_head(source)))
+
+    async def _send_document(self, source: Input, head: bytes) -> bool:
         """Add the document to the Outbox, or send a large one. Return False if it was sent."""
         plan = self._plan
-        head = await self._read_unless_relay_fails(source.reading(lambda: _read_head(source)))
         warn_of_encoding(head)
         message = outgoing_message(head, plan.headers, plan.content_type)
         try:
@@ -147,7 +155,8 @@ class DocumentRun(OutboxRun):
                 self.confirmed += 1
                 warn(
                     f"{_title(source)} has more than 1 MiB, so the Outbox keeps no copy and gets "
-                    "no receipt. Keep the document until you know that it has arrived"
+                    "no receipt. Keep the document until you know that it has arrived: a service "
+                    "refuses it unless its handler has a larger `max_size`"
                 )
             store(None)
         return is_due
