@@ -3,6 +3,11 @@
 A file is recognised by its content, because inodes are reused, and compression and logrotate's
 ``copytruncate`` change them. ``copytruncate`` copies the input, and then empties it. So the copy
 exists for a while beside the whole input, and lacks the lines that were written meanwhile.
+
+A file that begins with all of its copy again is taken for the old file. Zero bytes at a file's
+start, which a truncation can leave, are skipped. A finished file counts as written anew if it has
+another inode, changed bytes in the part that was sent, or the same size with a later modification
+time.
 """
 
 from __future__ import annotations

@@ -1,4 +1,10 @@
-"""Sets of line numbers, which ``--lines`` selects and which a stopped sender names."""
+"""Sets of line numbers, which ``--lines`` selects and which a stopped sender names.
+
+Each selected line is sent once, in the input's order, even if the ranges overlap or the option is
+repeated. A line that is left out may be too long, or not UTF-8. The sender ends after the last
+selected line, even if a pipe stays open. If the input ends within a range or just before it, the
+sender warns. If a range begins later still, as after a rotation, the sender exits with status 2.
+"""
 
 from __future__ import annotations
 
