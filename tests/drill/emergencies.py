@@ -24,10 +24,10 @@ from support.user import runbooks
 async def stolen_client_key(shop: Shop, _: Random, *, has_files: bool) -> None:
     """Revoke billing's key, make a new one, and confirm it at the other two services."""
     shop.expected |= {"sender-revoked", *(() if has_files else ("unknown-key", "rejected"))}
-    page = "runbooks/stolen-keys"
+    page = "runbooks/keys"
     revoke = runbooks.commands(page, "Revoke the key")
     if has_files:
-        make_key = runbooks.commands("runbooks/change-a-key", "On three machines")
+        make_key = runbooks.commands(page, "On three machines")
     else:
         make_key = runbooks.commands(page, "If its directories are gone")
     (trust,) = runbooks.commands(page, "Confirm the key at each sender")
@@ -107,7 +107,7 @@ async def restore_the_ca(shop: Shop, _: Random) -> None:
             "ciphermq ca renew --passphrase-file ca.passphrase",
             "rm -rf ciphermq",
         ]
-        written = runbooks.commands("runbooks/ca", "Restore the CA from a backup")
+        written = runbooks.commands("runbooks/certificates", "Restore the CA from a backup")
         commands = [each.replace("shop", REVOKED) for each in written]
         await _follow(shop, [*before, *commands])
     await shop.next_hour()

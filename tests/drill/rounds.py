@@ -54,7 +54,7 @@ ON_ONE_BROKER: Final[dict[str, Event]] = {
     "weeks": outages.weeks,
     "stolen-client-key": partial(emergencies.stolen_client_key, has_files=True),
     "stolen-client-key-no-files": partial(emergencies.stolen_client_key, has_files=False),
-    "stolen-broker": partial(emergencies.lost_broker, "runbooks/stolen-keys", "A stolen broker"),
+    "stolen-broker": partial(emergencies.lost_broker, "runbooks/keys", "A stolen broker"),
     "lost-broker-disk": partial(emergencies.lost_broker, "runbooks/broker-data", "With a backup"),
     "lost-broker-disk-no-backup": partial(
         emergencies.lost_broker, "runbooks/broker-data", "Without a backup"

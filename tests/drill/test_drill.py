@@ -102,6 +102,8 @@ NOT_DRILLED = {
     "The disk is full",
     "Repair a damaged journal",
     "When data is missing",
+    "Change a key",
+    "Without a broker",
     "A leaked variable",
     "A stolen CA",
     "A certificate has expired",
@@ -112,7 +114,7 @@ NOT_DRILLED = {
 
 
 def test_each_procedure_with_commands_has_an_event_or_is_listed_as_not_drilled() -> None:
-    names = ("queues", "broker-data", "service-database", "stolen-keys", "certificates", "ca")
+    names = ("queues", "broker-data", "service-database", "keys", "certificates")
     procedures = {
         heading
         for page in (f"runbooks/{name}" for name in names)

@@ -15,7 +15,7 @@ from ciphermq.testing.processes import CommandProcess, free_port
 from support.user.pages import commands
 from support.user.systemd import USER, verified
 
-SET_UP = commands("operations/production")
+SET_UP = commands("operations/production", "On three machines", subsections=True)
 TIMEOUT = 120
 
 

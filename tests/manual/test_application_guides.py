@@ -228,7 +228,7 @@ def test_the_guides_receiver_continues_the_senders_trace(terminals: Terminals, s
     trace_id = "5e" * 16
     sender.send("tea", headers={"traceparent": f"00-{trace_id}-{'7a' * 8}-01"})
     receiver = terminals.start(
-        *programs("services/telemetry", heading="Trace messages with OpenTelemetry"),
+        *programs("operations/monitoring", heading="Trace messages with OpenTelemetry"),
         OTEL_PYTHON_TRACER_PROVIDER="sdk_tracer_provider",
     )
     receiver.shows(f"in trace {trace_id}")

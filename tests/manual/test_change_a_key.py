@@ -32,7 +32,7 @@ from support.waiting import until
 
 pytestmark = pytest.mark.extended
 
-PAGE: Final = "runbooks/change-a-key"
+PAGE: Final = "runbooks/keys"
 
 APPLICATION: Final = """
 import os, sys
@@ -213,7 +213,7 @@ def test_a_change_on_one_server_loses_no_waiting_job(server: Server) -> None:
     assert "restart ciphermq-billing" in (server.root / "systemctl").read_text()
     assert old.stop() == 0
     server.worker(None)
-    (trust,) = commands(PAGE, "Restart every process")
+    (trust,) = commands(PAGE, "Confirm the key at each sender")
     trust = trust[trust.index("ciphermq keys") :].replace("shop/identity", "shop")
     server.run(trust.replace("FINGERPRINT", fingerprint_in(shown)))
     server.await_outbox()
@@ -233,7 +233,7 @@ def test_a_leaked_variable_costs_the_applications_own_waiting_jobs(server: Serve
     until(lambda: server.queue().get("messages_delayed"), "the jobs have left", seconds=TIMEOUT)
     assert worker.stop() == 0
 
-    revoke, list_failed = commands("runbooks/stolen-keys", "A leaked variable")
+    revoke, list_failed = commands(PAGE, "A leaked variable")
     server.run(revoke)
     lost += server.add(leaked, "added later")
     new_value = server.follow("On a platform")[-1].strip()

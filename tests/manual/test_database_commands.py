@@ -21,6 +21,7 @@ from support.sql.postgres import required_binaries
 from support.user.pages import blocks, section
 
 pytestmark = pytest.mark.extended
+REMOVAL = "Remove CipherMQ from an application"
 with_sqlite = pytest.mark.skipif(
     shutil.which("sqlite3") is None, reason="needs SQLite's shell (Debian: apt install sqlite3)"
 )
@@ -86,7 +87,7 @@ def sqlite_steps(page, heading=None):
     ("page", "heading", "copy"),
     [
         ("services/sqlite", "Back up", "backup.db"),
-        ("operations/staging", "Make a staging copy", "staging.db"),
+        ("operations/platforms", "Make a staging copy", "staging.db"),
     ],
 )
 def test_a_copy_is_private_and_replaces_the_previous_one(page, heading, copy, tmp_path):
@@ -134,7 +135,7 @@ def test_a_removal_waits_for_the_running_application(lock, tmp_path):
         view = threading.Timer(0.5, db.commit)
         view.start()
         try:
-            shell(sqlite_steps("operations/removal"), tmp_path)
+            shell(sqlite_steps("operations/platforms", REMOVAL), tmp_path)
         finally:
             view.join()
         assert db.execute("SELECT name FROM sqlite_master").fetchall() == []
@@ -152,18 +153,20 @@ def test_a_staging_copy_works_alone_and_a_removal_leaves_only_the_applications_d
         path = f"{required_binaries()}:{path}"
     production, staging = map(engine_for, urls)
 
-    def follow(page):
-        (lines,) = (it for it in blocks(page, "console") if program in it)
+    def follow(heading):
+        (lines,) = (
+            it for it in blocks("operations/platforms", "console", heading) if program in it
+        )
         shell(lines, tmp_path, DATABASE_URL=urls[0], STAGING_URL=urls[1], PATH=path)
 
     with having_billed(production, "book") as service:
         with production.begin() as db:
             service.send(db, "production's own", to="billing", delay=3600)
-        follow("operations/staging")
+        follow("Make a staging copy")
     assert inspect(staging).get_table_names() == ["invoices"]
     with having_billed(staging, "rehearsal"):
         assert column(staging) == ["book", "rehearsal"]
 
-    follow("operations/removal")
+    follow(REMOVAL)
     assert (inspect(production).get_table_names(), column(production)) == (["invoices"], ["book"])
     assert list(tmp_path.glob("app.db?*")) == []

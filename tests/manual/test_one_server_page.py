@@ -1,4 +1,4 @@
-"""The commands of "Run everything on one server" install, deploy, restore and uninstall.
+"""The commands of "On one server" install, deploy, restore and uninstall.
 
 Here the test stands in for systemd. `make test-systemd` runs the same commands under a real one.
 """
@@ -27,7 +27,7 @@ from ciphermq.testing.processes import CommandProcess, free_port
 from support.user.pages import commands, programs
 from support.user.systemd import USER, environment_of, verified
 
-PAGE = "operations/one-server"
+PAGE = "operations/production"
 COMMANDS = commands(PAGE, "Install")
 
 

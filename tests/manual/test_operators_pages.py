@@ -125,7 +125,7 @@ def test_a_queue_works_after_a_purge_new_limits_and_a_pause(deployment: Deployme
         send("purged")
         do(*commands(BROKER_DATA, "The disk is full"))
         send("kept")
-        do(*commands("operations/broker", "Change a queue's size limit or time to live"))
+        do(*commands("runbooks/queues", "Change a queue's size limit or time to live"))
         do(*commands("runbooks/queues", "Why is my queue stuck?"))
         assert receive() == "kept"
 
@@ -182,7 +182,7 @@ def test_a_revoked_client_comes_back_with_a_new_key(deployment: Deployment) -> N
         send("waited")
     do(
         commands(IDENTITIES, "Revoke a client")[0],
-        commands("runbooks/change-a-key", "On one server")[0].partition(" --passphrase-file")[0],
+        commands("runbooks/keys", "On one server")[0].partition(" --passphrase-file")[0],
     )
     (trust,) = commands(IDENTITIES, "Confirm the key at each sender")
     with serving(deployment):

@@ -152,7 +152,7 @@ def production(
 def test_the_runbook_revokes_a_stolen_broker_and_keeps_its_messages(production: Production) -> None:
     production.do(BACK_UP)
     production.lose_broker()
-    production.follow("runbooks/stolen-keys", "A stolen broker")
+    production.follow("runbooks/keys", "A stolen broker")
     production.send("later")
     assert production.receive(2) == ["waiting", "later"]
     key = files.read_certificate(production.root / "lost", "server.crt").public_key()
@@ -170,7 +170,7 @@ def replace_the_stolen_ca(production: Production) -> None:
     for unit in production.root.glob("units/ciphermq-renewal.*"):
         unit.unlink()
     Path("ca.passphrase").write_text("another long random line\n")
-    production.follow("runbooks/stolen-keys", "A stolen CA")
+    production.follow("runbooks/keys", "A stolen CA")
 
 
 def test_certificates_of_a_stolen_ca_are_refused_after_the_runbook(production: Production) -> None:
@@ -246,7 +246,7 @@ def test_services_keep_their_databases_when_a_stolen_ca_is_replaced(
     replace_the_stolen_ca(production)
     cancel, listing = (
         step.replace("DATABASE", f"{production.root}/shop.db")
-        for step in runbooks.steps("runbooks/stolen-keys", "Start the services again")
+        for step in runbooks.steps("runbooks/keys", "Start the services again")
     )
     production.do(f"ssh shop CIPHERMQ_STATE_HOME=shop/state {cancel} --identity shop/identity -y")
     production.machines.do(listing)
@@ -278,7 +278,7 @@ def test_the_runbook_restores_the_ca_and_keeps_its_revocations(production: Produ
     shutil.rmtree("ciphermq")
     for unit in production.root.glob("units/ciphermq-renewal.*"):
         unit.unlink()
-    warnings = production.follow("runbooks/ca", "Restore the CA from a backup")
+    warnings = production.follow("runbooks/certificates", "Restore the CA from a backup")
     assert "renewals of shop" in warnings
     assert "identity renew billing" in warnings
     production.check_refused("shop")

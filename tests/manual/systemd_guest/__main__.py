@@ -15,7 +15,7 @@ from pathlib import Path
 from support.user.pages import ROOT, blocks, commands, programs
 
 HERE = Path(__file__).parent
-PAGE = "operations/one-server"
+PAGE = "operations/production"
 NEW_DEPENDENCY = "iniconfig"
 """A small package that CipherMQ doesn't need, and that the application begins to use."""
 

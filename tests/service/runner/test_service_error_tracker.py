@@ -215,7 +215,7 @@ CARD = f"card{secrets.token_hex(8)}"
 
 
 def run_with_sentry(directory, program, *arguments, options=ALL_STACKS, **environment):
-    (set_up,) = programs("services/telemetry", heading="Report failed messages to Sentry")
+    (set_up,) = programs("operations/monitoring", heading="Report failed messages to Sentry")
     source = SERVICE.replace("SET_UP", set_up).replace("OPTIONS", repr(options))
     (directory / "app.py").write_text(source + program)
     command = [sys.executable, *arguments]

@@ -217,10 +217,10 @@ class Holder(ABC):
             directory = self.directory(name)
             until(lambda at=directory: at.crls() == newest, f"{name} has the CRL", seconds=TIMEOUT)
 
-    def supersede(self, page: str | Path) -> None:
-        """Follow a page's section on revoking the old certificates of `billing`."""
+    def supersede(self, heading: str) -> None:
+        """Follow the runbook's section on revoking the old certificates of `billing`."""
         oldest = ""
-        for command in pages.commands(page, "Revoke the old certificates"):
+        for command in pages.commands("runbooks/keys", heading):
             if "ca list" in command:
                 oldest, *_ = re.findall(r"\b[0-9a-f]{30,40}\b", self.machines.do(command))
             else:

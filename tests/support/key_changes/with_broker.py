@@ -20,9 +20,7 @@ from support.key_changes.machines import CA, PASSPHRASE, Machines, clock_moved
 from support.user import pages
 from support.waiting import until
 
-_STOLEN: Final = "runbooks/stolen-keys"
-_LOST: Final = "runbooks/ca"
-_PLANNED: Final = "runbooks/change-a-key"
+_RUNBOOK: Final = "runbooks/keys"
 _TIMER: Final = "ciphermq ca renew --passphrase-file ca.passphrase"
 
 
@@ -126,24 +124,24 @@ class WithBroker(Holder):
         until(is_renewed, "the programs have fetched their certificates", seconds=TIMEOUT)
 
     def revoke(self, name: str) -> None:
-        self.machines.follow(_STOLEN, "Revoke the key", client=name)
+        self.machines.follow(_RUNBOOK, "Revoke the key", client=name)
         self.await_crl()
 
     def make_planned_key(self) -> None:
         record = self.directory("billing").state / "sealing/record.pem"
         before = record.read_bytes()
-        request, *others = pages.commands(_PLANNED, "On three machines")
+        request, *others = pages.commands(_RUNBOOK, "On three machines")
         self.machines.do(request)
         if "billing" in self.programs:
             # An operator takes a while, in which the running program finds its new sealing key.
             until(lambda: record.read_bytes() != before, "the key is in use", seconds=TIMEOUT)
         for command in others:
             self.machines.do(command)
-        self.machines.follow(_PLANNED, "Restart every process")
+        self.machines.follow(_RUNBOOK, "Confirm the key at each sender")
 
     def revoke_old_certificates(self) -> None:
-        self.await_outbox(*pages.commands(_PLANNED, "Wait for the waiting messages"))
-        self.supersede(_PLANNED)
+        self.await_outbox(*pages.commands(_RUNBOOK, "Wait for the waiting messages"))
+        self.supersede("Revoke the old certificates")
         self.await_crl()
 
     def await_outbox(self, status: str) -> None:
@@ -154,12 +152,12 @@ class WithBroker(Holder):
 
     def replace_stolen_key(self) -> None:
         if self.identity_path("billing", "billing").exists():
-            self.machines.follow(_PLANNED, "On three machines")
+            self.machines.follow(_RUNBOOK, "On three machines")
         else:
-            self.machines.follow(_STOLEN, "If its directories are gone")
+            self.machines.follow(_RUNBOOK, "If its directories are gone")
         self.start("billing")
         self.check_unconfirmed()
-        self.machines.follow(_STOLEN, "Confirm the key at each sender")
+        self.machines.follow(_RUNBOOK, "Confirm the key at each sender")
 
     def check_unconfirmed(self) -> None:
         """Check that `shop` doesn't trust the new key of `billing` by itself."""
@@ -172,16 +170,16 @@ class WithBroker(Holder):
     def replace_lost_key(self) -> None:
         if not self.has_receipts:
             self.stop("shop")
-        self.machines.follow(_LOST, "Make the identity again")
+        self.machines.follow(_RUNBOOK, "Make the identity again")
         if self.has_receipts:
-            self.machines.follow(_LOST, "Empty its Outbox")
+            self.machines.follow(_RUNBOOK, "Empty its Outbox")
         self.start("billing")
-        self.machines.follow(_LOST, "Confirm the new key")
+        self.machines.follow(_RUNBOOK, "Confirm the key at each sender")
         if not self.has_receipts:
             self.start("shop")
 
     def revoke_lost_key(self) -> None:
-        self.supersede(_LOST)
+        self.supersede("Revoke the old certificates")
         self.await_crl()
 
 

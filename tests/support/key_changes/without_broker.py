@@ -12,7 +12,7 @@ from support.key_changes.holder import CLIENTS, COPY, Holder
 from support.key_changes.machines import CA, Machines, clock_moved
 from support.user import pages
 
-_RUNBOOK: Final = "runbooks/keys-without-a-broker"
+_RUNBOOK: Final = "runbooks/keys"
 _AMQP: Final = "extensions/sealed-amqp"
 
 
@@ -71,7 +71,7 @@ class WithoutBroker(Holder):
         self._certify("Make a new key")
 
     def revoke_old_certificates(self) -> None:
-        self.supersede(_RUNBOOK)
+        self.supersede("Retire the old key")
         self.copy_crl(self.machines)
         self.await_crl()
 

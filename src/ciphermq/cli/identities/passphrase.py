@@ -137,7 +137,7 @@ def _report(stored: PasswordFile, kind: str, updates: Sequence[str], *, as_json:
     limit = (
         f"An old copy of {stored.path.name} and the old passphrase still open this {kind}'s key "
         f"files, even those that are made later. If its files may have been stolen, make a new "
-        f"{kind}: see docs/runbooks/stolen-keys.md."
+        f"{kind}: see docs/runbooks/keys.md."
     )
     if as_json:
         print_json({"file": str(stored.path), "update": list(updates), "warnings": [limit]})
