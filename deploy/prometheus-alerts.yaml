@@ -282,7 +282,7 @@ groups:
           )
         labels: {severity: critical}
         annotations:
-          runbook: docs/client/gaps.md
+          runbook: docs/client/outbox-inbox.md#notice-lost-messages
           summary: "Messages for {{ $labels.queue }} have not reached the service at {{ $labels.instance }}"
           action: "The log's lines with `gap:` name the sender. Only messages with receipts are sent again."
       - alert: CipherMQServiceRejectsMessages

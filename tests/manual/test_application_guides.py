@@ -279,7 +279,7 @@ def test_the_guides_receiver_reports_a_purged_message_as_a_gap(
     terminals: Terminals, admin: Any, sender: Any
 ) -> None:
     sender.send("first")
-    receiver = terminals.start(*programs("client/gaps"))
+    receiver = terminals.start(*programs(OUTBOX_INBOX, heading="Notice lost messages"))
     receiver.until(lambda: length(admin, "billing") == 0)
     admin.pause_queue("billing")
     sender.send("second")

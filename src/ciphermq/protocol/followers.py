@@ -7,6 +7,9 @@ holds each of these messages until it has a receipt or becomes the head itself.
 
 A receiver may handle a follower only after it has itself committed the message before it in the
 batch. The batch's signature covers that order. A receiver may also ignore any follower.
+
+A follower's copies together use one of the sender's `max_attempts`. A follower's call that crashes
+or times out doesn't count towards `max_tries`, which happens at most once for each message.
 """
 
 from __future__ import annotations

@@ -10,6 +10,10 @@ the same lines. So a file also needs one of the properties that survive:
 - its inode and its time of modification, for an input that moves alone;
 - its former name with a rotation's suffix. The inode would not identify a rotated file: logrotate's
   ``copytruncate`` makes a new inode, and file systems reuse the inodes of deleted files.
+
+A rotated file must be uncompressed, in the same directory, and begin with the bytes that were sent.
+If no line was sent between two rotations, the second ``app.log.1`` looks like an edited file, and
+is refused. With logrotate's ``dateext`` that can't happen.
 """
 
 from __future__ import annotations

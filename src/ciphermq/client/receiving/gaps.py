@@ -15,6 +15,17 @@ A hostile broker might never report the queue as empty, so a timeout can replace
 By default a receiver reports no gap if the broker says that other consumers have taken messages
 from the queue, or that the queue lets messages expire. With `whole_stream=True` it accepts neither
 explanation, and its timeout also runs while the broker doesn't answer.
+
+By default, a receiver doesn't watch messages from exchanges, because a queue misses those while it
+is not bound. It watches a group's queue only with a `PostgresInbox`, and a cluster's queue only
+with an Inbox. With `whole_stream=True`, a long outage of the broker can cause a false report. Each
+new receiver restarts the timeout.
+
+A batch that the receiver refuses is a gap, because the broker may have damaged it. A message that
+the application has nacked or rejected is not. A restored Inbox reports the messages that it has
+forgotten, unless it can't tell them from those of an earlier consumer: the backup is from before
+the receiver's first start, or has no message of a stream that is older or comes through an
+exchange.
 """
 
 from __future__ import annotations
