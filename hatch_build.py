@@ -23,13 +23,13 @@ from typing import Any
 from hatchling.builders.hooks.plugin.interface import BuildHookInterface
 
 SUFFIX = ".abi3.so"
-"""Of a module for Python's limited API: one build serves Python 3.11 and all later versions."""
+"""Of a module for Python's limited API: one build serves Python 3.14 and all later versions."""
 
 
 def command(source: Path, target: Path) -> list[str]:
     """What compiles one module."""
     compiler = os.environ.get("CC") or sysconfig.get_config_var("CC") or "cc"
-    options = ["-std=c11", "-O2", "-Wall", "-Wextra", "-fPIC", "-shared"]
+    options = ["-std=c23", "-O2", "-Wall", "-Wextra", "-fPIC", "-shared"]
     headers = f"-I{sysconfig.get_path('include')}"
     return [*shlex.split(compiler), *options, headers, str(source), "-o", str(target)]
 
@@ -50,7 +50,7 @@ class CompileHook(BuildHookInterface):
             if self._compile(source, made) and version != "editable":
                 build_data["force_include"][str(made)] = str(place.relative_to(package))
                 machine = sysconfig.get_platform().replace("-", "_").replace(".", "_")
-                build_data["tag"] = f"cp311-abi3-{machine}"
+                build_data["tag"] = f"cp314-abi3-{machine}"
                 build_data["pure_python"] = False
 
     def finalize(self, version: str, build_data: dict[str, Any], artifact_path: str) -> None:

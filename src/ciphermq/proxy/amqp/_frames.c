@@ -2,7 +2,7 @@
 
    Incomplete and malformed frames are left to those Python methods. */
 
-#define Py_LIMITED_API 0x030B0000 /* one build for Python 3.11 and all later ones */
+#define Py_LIMITED_API 0x030E0000 /* one build for Python 3.14 and all later ones */
 #define PY_SSIZE_T_CLEAN
 #include <Python.h>
 #include "_frames.h"

@@ -3,7 +3,7 @@
    The bytes are untrusted. Malformed input is left to that function, which reports the fault.
    Every length is checked against the received bytes before anything is allocated. */
 
-#define Py_LIMITED_API 0x030B0000 /* one build for Python 3.11 and all later ones */
+#define Py_LIMITED_API 0x030E0000 /* one build for Python 3.14 and all later ones */
 #define PY_SSIZE_T_CLEAN
 #include <Python.h>
 #include "_fields.h"

@@ -4,7 +4,7 @@
    Python prepares the answers. Unexpected input is left to Python, from the first unanswered
    byte on. */
 
-#define Py_LIMITED_API 0x030B0000 /* one build for Python 3.11 and all later ones */
+#define Py_LIMITED_API 0x030E0000 /* one build for Python 3.14 and all later ones */
 #define PY_SSIZE_T_CLEAN
 #include <Python.h>
 #include <errno.h>

@@ -4,7 +4,7 @@
    and writes them to the other connection. It calls Python for a partial frame, a short write, a
    Close or CloseOk, and the end of the connection. */
 
-#define Py_LIMITED_API 0x030B0000 /* one build for Python 3.11 and all later ones */
+#define Py_LIMITED_API 0x030E0000 /* one build for Python 3.14 and all later ones */
 #define PY_SSIZE_T_CLEAN
 #include <Python.h>
 #include <errno.h>
