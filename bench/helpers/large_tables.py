@@ -54,7 +54,7 @@ def make_table(path: Path, layout: str, *, slots: int, keys: int, value: bytes) 
         taken = list(map(add, behind, count()))
         first, end = taken[0], taken[-1] + 1
         if layout == "hopscotch":
-            assert max(map(sub, taken, places)) < _HOPSCOTCH_REACH
+            assert max(map(sub, taken, places, strict=False)) < _HOPSCOTCH_REACH
         cells = [bytes(record_size)] * (end - first)
         used = array("I", bytes(4 * (end - first)))
         for slot, tag, key in zip(taken, tags, hashed, strict=True):

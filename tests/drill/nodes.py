@@ -50,7 +50,7 @@ class Nodes:
         def is_spare() -> bool:
             try:
                 node.api("GET", "health/checks/node-is-quorum-critical")
-            except (Unfinished, OSError):
+            except Unfinished, OSError:
                 return False
             return True
 

@@ -140,7 +140,7 @@ def _mutate_document(data: bytes, random: Random) -> bytes | None:
                 return data[:start] + json.dumps(value, default=repr).encode()
             value = _mutate_value(msgspec.msgpack.decode(data[start:]), random)
             return data[:start] + msgspec.msgpack.encode(value)
-        except (ValueError, TypeError, OverflowError, RecursionError, MemoryError):
+        except ValueError, TypeError, OverflowError, RecursionError, MemoryError:
             continue
     return None
 

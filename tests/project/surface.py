@@ -73,7 +73,7 @@ def _arguments(function: Any) -> list[str] | None:
     """`name` of each argument, with ``=`` behind it when it may be left out."""
     try:
         parameters = inspect.signature(function).parameters.values()
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return None
     stars = {inspect.Parameter.VAR_POSITIONAL: "*", inspect.Parameter.VAR_KEYWORD: "**"}
     return [

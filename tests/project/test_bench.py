@@ -112,7 +112,7 @@ def children(pid: int) -> dict[int, str]:
         for word in Path(f"/proc/{pid}/task/{pid}/children").read_text().split():
             found[int(word)] = Path(f"/proc/{word}/cmdline").read_text()
             found |= children(int(word))
-    except (FileNotFoundError, ProcessLookupError):  # it has ended
+    except FileNotFoundError, ProcessLookupError:  # it has ended
         pass
     return found
 

@@ -81,7 +81,7 @@ def test_every_quantity_in_the_proxys_flags_and_commands_takes_units() -> None:
     def result(convert: Callable[[str], object], text: str) -> object:
         try:
             return convert(text)
-        except (ValueError, argparse.ArgumentTypeError, ProxyError):
+        except ValueError, argparse.ArgumentTypeError, ProxyError:
             return None
 
     flags = [*proxy.parser()._actions, *move.parser()._actions]

@@ -176,7 +176,7 @@ def test_any_change_gives_a_batch_or_an_error_of_a_batch(batch: bytes, data: st.
         changed[data.draw(st.integers(0, len(batch) - 1))] = data.draw(st.integers(0, 255))
     try:
         parsed = envelope.parse(changed)
-    except (MalformedBatch, BatchTooLarge):
+    except MalformedBatch, BatchTooLarge:
         return
     again = envelope.build(
         parsed.header_bytes, parsed.wraps, parsed.body, parsed.chain, parsed.signature

@@ -6,7 +6,7 @@ import hashlib
 import math
 from collections import Counter
 from dataclasses import dataclass, field
-from typing import Any, Final, Literal, NamedTuple, TypeVar, cast
+from typing import Any, Final, Literal, NamedTuple, cast
 
 import ciphermq
 from simulation.promises import Checker, Excuse
@@ -15,7 +15,6 @@ MARK: Final = b"plaintext:"
 """Begins every payload and is in every header."""
 
 Outcome = Literal["unknown", "confirmed", "not stored"]
-_Record = TypeVar("_Record")
 
 
 class Route(NamedTuple):
@@ -131,11 +130,11 @@ class Ledger:
     excuses: list[Excuse] = field(default_factory=list)
     _records: dict[type, object] = field(default_factory=dict)
 
-    def record(self, kind: type[_Record]) -> _Record:
+    def record[Record](self, kind: type[Record]) -> Record:
         """A feature's own record. It is made, without arguments, when it is first asked for."""
         if kind not in self._records:
             self._records[kind] = kind()
-        return cast("_Record", self._records[kind])
+        return cast("Record", self._records[kind])
 
     def excuse(self, excuse: Excuse) -> None:
         """Exempt the whole run from a promise. Prefer `Sent.excuse`."""

@@ -6,7 +6,7 @@ import asyncio
 from collections import Counter
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import ciphermq
 from ciphermq._common.limits import NACK_BACKOFF_INITIAL, NACK_BACKOFF_MAX
@@ -18,7 +18,6 @@ from simulation.world import World
 
 _QUIET: Final = 3.0
 """Seconds without work, after which an Inbox holds no stored messages but those in a back-off."""
-_Work = TypeVar("_Work")
 
 
 class HandlerFailed(Exception):
@@ -143,7 +142,7 @@ class InboxReceiver(Application):
                     messages.append(message)
         return messages
 
-    async def _with_timeouts(self, call: Callable[[], Awaitable[_Work]]) -> _Work:
+    async def _with_timeouts[Work](self, call: Callable[[], Awaitable[Work]]) -> Work:
         """Cancel some calls, which loses no message."""
         while self.world.busy:
             with suppress(TimeoutError):
@@ -212,7 +211,7 @@ class InboxReceiver(Application):
         try:
             with inbox.transaction(*work):
                 pass  # no crash can come between the commit and the next statement
-        except (AlreadyDone, PartlyDone):
+        except AlreadyDone, PartlyDone:
             self.world.happened("already done")
             return False
         if isinstance(work[0], ciphermq.Batch):  # it has only the messages that were not done

@@ -128,7 +128,7 @@ def test_malformed_blocks_are_refused(block: bytes, error: type[CipherMQError]) 
 def test_the_reader_raises_nothing_else(data: bytes) -> None:
     try:
         feed(data)
-    except (FrameTooLarge, MalformedFrame, UnknownFrame):
+    except FrameTooLarge, MalformedFrame, UnknownFrame:
         return
 
 

@@ -96,7 +96,7 @@ def seconds(argument: str, value: object) -> float:
     try:
         if isinstance(value, (int, float, SupportsFloat)) and not math.isnan(value):
             return float(value)
-    except (OverflowError, ValueError, TypeError):
+    except OverflowError, ValueError, TypeError:
         pass
     raise wrong(argument, "a number of seconds or a timedelta", value, quote=True)
 
@@ -133,7 +133,7 @@ def path(argument: str, value: Any) -> Path:
     try:
         if b"\0" not in os.fsencode(checked := Path(value)):
             return checked
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         pass
     raise wrong(argument, "a path", value)
 

@@ -50,7 +50,7 @@ def _is_home_closed() -> bool:
         (Path.home() / ".postgresql").lstat()
     except PermissionError:
         return True
-    except (OSError, RuntimeError):  # the directory is missing, or the user has no home
+    except OSError, RuntimeError:  # the directory is missing, or the user has no home
         pass
     return False
 

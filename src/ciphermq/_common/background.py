@@ -9,12 +9,10 @@ import asyncio
 import itertools
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
-from typing import Final, TypeVarTuple
+from typing import Final
 
 from ciphermq._common.doubling import doubled
 from ciphermq._common.telemetry import OutageLog, get_logger
-
-Arguments = TypeVarTuple("Arguments")
 
 _FAILED: Final = "a background task failed, and is restarted"
 
@@ -28,7 +26,9 @@ _periodic_failures: dict[str, OutageLog] = {}
 """The log of each periodic job that has ever failed, by the job's name."""
 
 
-async def restarting(work: Callable[[*Arguments], Awaitable[object]], *args: *Arguments) -> None:
+async def restarting[*Arguments](
+    work: Callable[[*Arguments], Awaitable[object]], *args: *Arguments
+) -> None:
     """Run `work` until it returns or is cancelled. If it raises, log the error and run it again."""
     failures = OutageLog(_log, None)
     for restarts in itertools.count():

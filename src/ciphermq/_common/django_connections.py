@@ -14,13 +14,11 @@ from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
 from importlib import import_module
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from ciphermq._common import local_variables
 from ciphermq._common.telemetry import get_logger
 from ciphermq.errors import UsageError
-
-T = TypeVar("T")
 
 _REMEDY: Final = "don't `yield` inside `atomic`: put the block around the loop over the generator"
 
@@ -46,13 +44,13 @@ def as_in_request() -> Iterator[None]:
         _each_except(callers, _close_if_old)
 
 
-def call_as_in_request(handler: Callable[[Any], T], argument: object) -> T:
+def call_as_in_request[T](handler: Callable[[Any], T], argument: object) -> T:
     """Call a handler in the scope of `as_in_request`, as `call_ending_blocks` does."""
     with as_in_request():
         return call_ending_blocks(partial(handler, argument))
 
 
-def call_ending_blocks(
+def call_ending_blocks[T](
     work: Callable[[], T],
     on_rollback: Callable[[], object] | None = None,
     *,
@@ -84,7 +82,7 @@ def call_ending_blocks(
     return result
 
 
-async def as_in_async_request(
+async def as_in_async_request[T](
     call: Awaitable[T], on_rollback: Callable[[], object] | None = None
 ) -> T:
     """Await `call`, with a separate thread for its ORM queries, as Django's ASGI handler does.

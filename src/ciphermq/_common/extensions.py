@@ -27,7 +27,7 @@ from collections.abc import Mapping
 from functools import cache
 from importlib import import_module
 from pathlib import Path
-from typing import Final, Generic, TypeVar, cast
+from typing import Final, cast
 
 import tomli
 
@@ -36,10 +36,8 @@ from ciphermq._common.installed import missing_extension, needing
 
 _MANIFEST: Final = "extension.toml"
 
-T = TypeVar("T")
 
-
-class Seam(Generic[T]):
+class Seam[T]:
     """A place in the core at which extensions register objects of the type `T` by name."""
 
     def __init__(self, name: str) -> None:

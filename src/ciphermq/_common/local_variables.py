@@ -8,9 +8,7 @@ from functools import wraps
 from inspect import iscoroutinefunction
 from traceback import walk_tb
 from types import FrameType, FunctionType, TracebackType
-from typing import Any, Final, TypeVar, cast
-
-_Function = TypeVar("_Function", bound=Callable[..., Any])
+from typing import Any, Final, cast
 
 _MODULE_NAMES: Final[tuple[str, ...]] = ("__name__", "__file__", "__loader__")
 """The global variables from which tools, such as error trackers, find a frame's module and its
@@ -26,7 +24,9 @@ first instruction has the first line number of its code, and no column numbers.
 """
 
 
-def holds_secrets(function: _Function) -> _Function:
+def holds_secrets[Function: Callable[..., Any]](
+    function: Function,
+) -> Function:
     """Make `function` remove the local variables from the tracebacks of the errors that leave it.
 
     An error tracker uploads the variables of each frame, and recognises only a few names as secret.
@@ -55,7 +55,7 @@ def holds_secrets(function: _Function) -> _Function:
             remove_from(error, spared=handled)
             raise
 
-    return cast("_Function", call_async if iscoroutinefunction(function) else call)
+    return cast("Function", call_async if iscoroutinefunction(function) else call)
 
 
 def remove_from(error: BaseException, *, spared: BaseException | None = None) -> None:

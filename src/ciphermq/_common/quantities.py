@@ -12,11 +12,11 @@ import unicodedata
 from collections.abc import Mapping
 from datetime import UTC, date, datetime, time, timedelta, timezone, tzinfo
 from fractions import Fraction
-from typing import Final, TypeAlias, cast, overload
+from typing import Final, cast, overload
 
 from ciphermq.errors import UsageError
 
-Seconds: TypeAlias = float | timedelta
+type Seconds = float | timedelta
 """A duration in the Python API: a number of seconds, or a `timedelta`."""
 
 _LONGEST: Final = 100

@@ -4,12 +4,9 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable
-from typing import TypeVar
-
-T = TypeVar("T")
 
 
-def shield(work: Awaitable[T]) -> asyncio.Future[T]:
+def shield[T](work: Awaitable[T]) -> asyncio.Future[T]:
     """Return a future with the outcome of `work`. Cancelling that future doesn't cancel `work`.
 
     Use this instead of `asyncio.shield`. Since Python 3.14, if one waiter is cancelled and the work

@@ -4,9 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Coroutine
-from typing import Any, TypeVar
-
-T = TypeVar("T")
+from typing import Any
 
 
 class TaskSet(set[asyncio.Task[Any]]):
@@ -15,7 +13,7 @@ class TaskSet(set[asyncio.Task[Any]]):
     An event loop holds only weak references to its tasks, so this set also keeps them alive.
     """
 
-    def start(self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
+    def start[T](self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
         """Run `work` as a task of the running loop. The task leaves this set when it ends."""
         task = asyncio.get_running_loop().create_task(work)
         self.add(task)

@@ -182,6 +182,6 @@ def _value_of(kind: bytes, data: bytes) -> Any:
         case b"T":
             try:
                 return decode_value.timestamp(data)[1]
-            except (ValueError, OverflowError, OSError):
+            except ValueError, OverflowError, OSError:
                 return int.from_bytes(data, "big")
     return decode_value.embedded_value(kind + data)[1]

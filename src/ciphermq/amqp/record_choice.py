@@ -55,7 +55,7 @@ def choose_key_record(identity: Identity, exported: bytes | None, path: Path) ->
     try:
         theirs = keyrecord.parse(exported)
         certificate = names.load(theirs.chain[0])
-    except (KeyRecordMalformed, CertificateError):
+    except KeyRecordMalformed, CertificateError:
         return record
     old, new = theirs.record, keyrecord.parse(record).record
     verifier = identity.verifier
@@ -109,7 +109,7 @@ def choose_group_record(identity: Identity, record: bytes, exported: bytes | Non
     try:
         theirs = grouprecord.parse(exported)
         certificate = names.load(theirs.chain[0])
-    except (KeyRecordMalformed, CertificateError):
+    except KeyRecordMalformed, CertificateError:
         return record
     is_genuine = (
         theirs.record.group == own.record.group

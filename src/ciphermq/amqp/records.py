@@ -20,7 +20,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Final, Protocol, TypeVar
+from typing import TYPE_CHECKING, Final, Protocol
 
 from ciphermq._common import disk, file_names, limits, system, textfile
 from ciphermq._common.presence import exists, is_dir
@@ -56,7 +56,6 @@ AMQP_RECORD_TIMEOUT: Final = 10.0
 _DIAGNOSIS_TIMEOUT: Final = 1.0
 """Timeout for the connection that only finds out why a download has failed."""
 
-T = TypeVar("T")
 
 CRL_FILE: Final = "crl.pem"
 _POSTDATED_FILE: Final = "crl.postdated"
@@ -216,7 +215,7 @@ class BrokerRecords:
 
         return self._connected(ask)
 
-    def _connected(self, work: Callable[[Client], Awaitable[T]]) -> T:
+    def _connected[T](self, work: Callable[[Client], Awaitable[T]]) -> T:
         async def connected() -> T:
             async with connect(self._url, identity=self._identity) as client:
                 return await work(client)
@@ -299,7 +298,7 @@ def _exported(path: Path) -> bytes | None:
     """Return the record in the file `path`, or None if the file is missing or damaged."""
     try:
         return _decoded(textfile.read_pem(path), str(path))
-    except (FileNotFoundError, KeyRecordMalformed):
+    except FileNotFoundError, KeyRecordMalformed:
         return None
 
 

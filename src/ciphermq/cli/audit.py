@@ -186,7 +186,7 @@ def _is_before(time: str, since: datetime) -> bool:
     """
     try:
         return datetime.fromisoformat(time) < since
-    except (ValueError, TypeError):
+    except ValueError, TypeError:
         return False
 
 

@@ -33,7 +33,7 @@ def ready_url() -> str | None:
         host, port = (_address(values, "http") or _DEFAULT_HTTP_ADDRESS).rsplit(":", 1)
         host = container.LOOPBACK_FOR_WILDCARD.get(host.strip("[]"), host.strip("[]"))
         lines = _ask(host, int(port))
-    except (LookupError, OSError, OverflowError, RecursionError, ValueError):
+    except LookupError, OSError, OverflowError, RecursionError, ValueError:
         return None
     # Two brokers on one machine may want the same HTTP port, so check which one has answered.
     is_ours = _BROKER_HEADER + os.fsencode(broker) in lines or container.is_for_development(config)

@@ -38,7 +38,7 @@ def _for_the_broker(name: str, value: object) -> object:
         return arguments.name(name, value)
     try:
         msgspec.msgpack.encode(value)
-    except (TypeError, ValueError, OverflowError):
+    except TypeError, ValueError, OverflowError:
         raise arguments.wrong(name, "a number of 64 bits, text, True or False", value) from None
     return value
 

@@ -192,7 +192,7 @@ def revoked_key(
         if is_own and is_signed_by(signed, certificate):
             key = cast("ec.EllipticCurvePublicKey", certificate.public_key())
             return key_sha256(key), signed.record.version
-    except (KeyRecordError, UntrustedSender):
+    except KeyRecordError, UntrustedSender:
         pass
     return None
 

@@ -107,7 +107,7 @@ def _number(left: dict[str, Any], name: str) -> int:
     value = left.pop(name)
     try:
         return int(value)
-    except (TypeError, ValueError, OverflowError):
+    except TypeError, ValueError, OverflowError:
         raise UsageError(f"the queue argument {name} is a number, not {value!r}") from None
 
 

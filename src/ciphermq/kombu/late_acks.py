@@ -97,7 +97,7 @@ def _trace(
         return tracer(task_id, args, kwargs, request)
     except _FollowUpNotSent as failure:
         return _rejected(task, failure.reason, requeue=failure.requeue)
-    except (Reject, MemoryError):
+    except Reject, MemoryError:
         raise
     except Exception as error:
         # Celery updates a task's chord and sends its errbacks only after it has stored the task's

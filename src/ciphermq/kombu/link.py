@@ -11,7 +11,7 @@ import asyncio
 import concurrent.futures
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
-from typing import Any, TypeVar
+from typing import Any
 
 from kombu.exceptions import OperationalError
 
@@ -28,8 +28,6 @@ from ciphermq.kombu.prefetch import ChannelPrefetch
 from ciphermq.kombu.senders import SenderPool
 from ciphermq.kombu.topology import KombuTopology
 from ciphermq.kombu.wakeup import Wakeup
-
-T = TypeVar("T")
 
 _log = get_logger("client.kombu")
 
@@ -76,7 +74,7 @@ class BrokerLink:
         """Whether the link is open and belongs to this process, not to the parent of a fork."""
         return not self._closed and not self._loop.over
 
-    def run(self, work: Coroutine[Any, Any, T]) -> T:
+    def run[T](self, work: Coroutine[Any, Any, T]) -> T:
         """Do `work` in the client's thread, and return its result.
 
         A `WaitTimeout` is raised as Kombu's `OperationalError`, which Celery applications expect.

@@ -38,7 +38,7 @@ def decode_head(message: Message) -> dict[str, Any]:
             return head
     # Kombu's JSON decoder also parses decimals, dates and UUIDs, so malformed input can raise any
     # of these errors.
-    except (ValueError, TypeError, LookupError, AttributeError, ArithmeticError, RecursionError):
+    except ValueError, TypeError, LookupError, AttributeError, ArithmeticError, RecursionError:
         pass
     raise MalformedBatch("this message was not sent by Kombu")
 
@@ -66,6 +66,6 @@ def eta_of(head: dict[str, Any]) -> datetime | None:
     """Return the time at which Celery wants a task to run, or None to run it at once."""
     try:
         at = datetime.fromisoformat((head.get("headers") or {})["eta"])
-    except (KeyError, TypeError, ValueError):
+    except KeyError, TypeError, ValueError:
         return None
     return at.replace(tzinfo=UTC) if at.tzinfo is None else at

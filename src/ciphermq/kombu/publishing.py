@@ -81,7 +81,7 @@ def _time_to_live(message: dict[str, Any]) -> float | None:
         return None
     try:
         seconds = int(message["properties"]["expiration"]) / 1000
-    except (KeyError, TypeError, ValueError):
+    except KeyError, TypeError, ValueError:
         return None
     return seconds if seconds > 0 else None
 

@@ -286,7 +286,7 @@ class TransactionalTask(Task):
         try:
             transaction.connection = self._required("database")
             return self._run_once(body, transaction)
-        except (Ignore, Reject, Retry):
+        except Ignore, Reject, Retry:
             raise
         except Exception as error:
             self._requeue_if_database_failed(error)
@@ -377,7 +377,7 @@ class TransactionalTask(Task):
         while True:
             try:
                 publish()
-            except (BatchTooLarge, UsageError):
+            except BatchTooLarge, UsageError:
                 raise
             except Exception as error:  # noqa: BLE001 - Kombu's errors have no common base
                 outage.warning("a task waits to send its follow-up", reason=failures.reason(error))

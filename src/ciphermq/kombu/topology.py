@@ -214,7 +214,7 @@ class KombuTopology:
             return 0
         try:
             return await self._client.delete_queue(name, if_unused=if_unused, if_empty=if_empty)
-        except (NotFound, PreconditionFailed):
+        except NotFound, PreconditionFailed:
             return 0
 
     # --- exchanges ----------------------------------------------------------------------------

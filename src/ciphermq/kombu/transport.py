@@ -12,7 +12,7 @@ import time
 from collections.abc import Callable, Coroutine
 from functools import partial
 from itertools import count
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 from amqp.exceptions import RecoverableConnectionError
 from amqp.protocol import queue_declare_ok_t
@@ -50,8 +50,6 @@ _DELIVERIES_PER_ROUND: Final = 64
 """The most messages that one call of `on_readable` delivers before Celery's event loop may do other
 work.
 """
-
-T = TypeVar("T")
 
 
 class UnackedMessages(virtual.QoS):
@@ -110,7 +108,7 @@ class Channel(virtual.Channel):
         self._tags = count(1)
         self._prefetch = ChannelPrefetch()
 
-    def _do(self, work: Coroutine[Any, Any, T]) -> T:
+    def _do[T](self, work: Coroutine[Any, Any, T]) -> T:
         return self.connection.link.run(work)
 
     # --- queues and exchanges -----------------------------------------------------------------

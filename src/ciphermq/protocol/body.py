@@ -493,7 +493,7 @@ def _encode_properties(content_type: str, headers: Mapping[str, str]) -> bytes:
     try:
         texts = [text.encode() for item in headers.items() for text in item]
         texts.insert(0, content_type.encode())
-    except (AttributeError, UnicodeEncodeError):
+    except AttributeError, UnicodeEncodeError:
         raise _not_text(content_type, headers) from None
     size = sum(map(len, texts)) + 2 * len(texts) + 2
     if size > limits.MAX_PROPERTIES:

@@ -301,7 +301,7 @@ def _decode_header(p: bytes) -> tuple[Header, int]:
         routing_key = _name(name)
         count, commitment, n = _TAIL.unpack_from(p, at)
         receivers, wraps = _receivers(p[at + _TAIL.size :], n)
-    except (struct.error, IndexError):
+    except struct.error, IndexError:
         raise MalformedBatch("the batch's header is cut short") from None
     if not 0 < count <= limits.MAX_BATCH_MESSAGES:
         raise _count_error("messages", count, limits.MAX_BATCH_MESSAGES)

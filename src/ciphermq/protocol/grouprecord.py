@@ -177,7 +177,7 @@ def _decode_body(body: bytes) -> GroupRecord:
         (len_former,) = _U32.unpack_from(body, at)
         at += _U32.size
         former_end = at + len_former
-    except (struct.error, IndexError):
+    except struct.error, IndexError:
         raise KeyRecordMalformed("the group record is cut short") from None
     except UnicodeDecodeError:
         raise KeyRecordMalformed("a name in the group record is not ASCII") from None

@@ -98,7 +98,7 @@ def _decode_body(body: bytes) -> KeyRecord:
         key_id, version, not_before_ms, not_after_ms, certificate = _TAIL.unpack_from(
             body, at + size
         )
-    except (struct.error, IndexError):
+    except struct.error, IndexError:
         raise KeyRecordMalformed("the key record is cut short") from None
     except UnicodeDecodeError:
         raise KeyRecordMalformed("the key record's client is not a client id") from None

@@ -52,7 +52,7 @@ def decode(value: str) -> PauseNotice | None:
         data = base64.b64decode(value, validate=True)
         flags, reached_ms = _HEAD.unpack_from(data)
         pauses = list(_PAUSE.iter_unpack(data[_HEAD.size :]))
-    except (ValueError, struct.error):
+    except ValueError, struct.error:
         return None
     if not 0 < len(pauses) <= MAX_PAUSES:
         return None

@@ -16,7 +16,7 @@ from __future__ import annotations
 import struct
 from collections.abc import Callable
 from hashlib import sha256
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 import msgspec
 
@@ -31,10 +31,8 @@ MAX_VERSION: Final = (1 << 63) - 1
 _HEAD: Final = struct.Struct(">4sIHH")
 _SUITES: Final = {int(suite): suite for suite in Suite}
 
-RecordT = TypeVar("RecordT")
 
-
-class SignedRecord(msgspec.Struct, Generic[RecordT], frozen=True):
+class SignedRecord[RecordT](msgspec.Struct, frozen=True):
     """A decoded record with its certificate chain and signature. Not verified."""
 
     record: RecordT
@@ -44,7 +42,7 @@ class SignedRecord(msgspec.Struct, Generic[RecordT], frozen=True):
     signature: bytes
 
 
-class SignedRecordKind(Generic[RecordT]):
+class SignedRecordKind[RecordT]:
     """Builds and parses the records of one kind, such as key records or receipts."""
 
     def __init__(

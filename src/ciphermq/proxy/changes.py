@@ -15,7 +15,7 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 from functools import reduce
 from operator import or_
-from typing import TYPE_CHECKING, ClassVar, Final, Literal, TypeVar
+from typing import TYPE_CHECKING, ClassVar, Final, Literal
 
 import msgspec
 from msgspec.structs import replace
@@ -47,7 +47,6 @@ from ciphermq.proxy.model import (
 )
 from ciphermq.proxy.sealing_checks import shadows, shadows_queues
 
-Value = TypeVar("Value")
 TlsFile = Literal["key_file", "chain_file", "dh_file", "ca_file"]
 LogSink = Literal["console", "file"]
 
@@ -79,7 +78,9 @@ def check_limit(kind: LimitKind, value: int) -> None:
         raise ProxyError(f"A limit is {least} to {limits.MAX_PROXY_LIMIT}, not {value}.")
 
 
-def with_member(members: Mapping[str, Value], name: str, value: Value) -> Mapping[str, Value]:
+def with_member[Value](
+    members: Mapping[str, Value], name: str, value: Value
+) -> Mapping[str, Value]:
     """Return a copy of `members` with `name` set to `value`. An existing name keeps its
     position.
     """
@@ -90,7 +91,7 @@ def with_member(members: Mapping[str, Value], name: str, value: Value) -> Mappin
     return replaced(members, name, value)
 
 
-def without(members: Mapping[str, Value], name: str) -> Mapping[str, Value]:
+def without[Value](members: Mapping[str, Value], name: str) -> Mapping[str, Value]:
     """Return a copy of `members` without the entry `name`."""
     return replaced(members, name, None)
 

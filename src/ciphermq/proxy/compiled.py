@@ -21,7 +21,7 @@ def _function(module: str, name: str) -> Any:
         return None
     try:
         return getattr(import_module(module), name)
-    except (ImportError, AttributeError):  # not compiled, or compiled from older sources
+    except ImportError, AttributeError:  # not compiled, or compiled from older sources
         return None
 
 

@@ -12,15 +12,13 @@ from __future__ import annotations
 import weakref
 from collections.abc import Collection, ItemsView, Iterator, Mapping, ValuesView
 from math import isqrt
-from typing import Final, TypeVar
-
-Value = TypeVar("Value")
+from typing import Final
 
 _COPIED: Final = 128
 """A mapping with fewer entries is a plain dict, which is quicker to copy than to share."""
 
 
-class _Layered(Mapping[str, Value]):
+class _Layered[Value](Mapping[str, Value]):
     """An immutable mapping: the dict `base` without the names `removed`, updated by `recent`."""
 
     def __init__(self, before: Mapping[str, Value], name: str, value: Value | None) -> None:
@@ -85,7 +83,9 @@ class _Layered(Mapping[str, Value]):
     __hash__ = None  # type: ignore[assignment]
 
 
-def replaced(members: Mapping[str, Value], name: str, value: Value | None) -> Mapping[str, Value]:
+def replaced[Value](
+    members: Mapping[str, Value], name: str, value: Value | None
+) -> Mapping[str, Value]:
     """Return `members` with `name` set to `value`, or without `name` if that is None.
 
     An existing name keeps its position, and a new one comes last.
@@ -96,7 +96,9 @@ def replaced(members: Mapping[str, Value], name: str, value: Value | None) -> Ma
     return changed if len(changed) >= _COPIED else dict(changed.items())
 
 
-def changed_names(before: Mapping[str, Value], after: Mapping[str, Value]) -> Collection[str]:
+def changed_names[Value](
+    before: Mapping[str, Value], after: Mapping[str, Value]
+) -> Collection[str]:
     """Return the names that only one of the mappings has, or that have different values."""
     if before is after:
         return ()

@@ -15,25 +15,23 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Mapping, Sequence
 from importlib import metadata
-from typing import Final, Generic, NamedTuple, Protocol, TypeVar
+from typing import Final, NamedTuple, Protocol
 
 from ciphermq.errors import ProxyError
 from ciphermq.proxy import limits
 from ciphermq.proxy.model import Backend
 
-_Class = TypeVar("_Class")
 
-
-class Registry(Generic[_Class]):
+class Registry[Class]:
     """Built-in and plug-in classes of one kind, by name. Plug-ins can't replace built-in
     classes."""
 
-    def __init__(self, group: str, kind: str, own: Mapping[str, _Class]) -> None:
+    def __init__(self, group: str, kind: str, own: Mapping[str, Class]) -> None:
         self._group = group
         self._kind = kind
         self._known = dict(own)
 
-    def find(self, name: str) -> _Class:
+    def find(self, name: str) -> Class:
         """Return the class of that name. Raises `ProxyError` if there is none, or it can't be
         imported."""
         known = self._known.get(name)
@@ -41,7 +39,7 @@ class Registry(Generic[_Class]):
             return known
         for entry in metadata.entry_points(group=self._group, name=name):
             try:
-                loaded: _Class = entry.load()
+                loaded: Class = entry.load()
             except Exception as error:
                 raise ProxyError(
                     f"{self._kind} '{name}' ({entry.value}) can't be imported: {error}"

@@ -197,7 +197,7 @@ def _check_message_parameter(function: Callable[..., Any]) -> None:
         if any(each is Any or issubclass(Message, each) for each in classes):
             return
     # The annotation is no class, or is imported under `TYPE_CHECKING` alone.
-    except (NameError, AttributeError, SyntaxError, TypeError):
+    except NameError, AttributeError, SyntaxError, TypeError:
         return
     expected = " or ".join(each.__name__ for each in classes if each is not NoneType) or "None"
     raise UsageError(

@@ -9,14 +9,12 @@ import sys
 from collections.abc import Callable
 from functools import wraps
 from pathlib import Path
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from ciphermq._common.hints import shell_words
 
-F = TypeVar("F", bound=Callable[..., Any])
 
-
-def needing_senders(handler: F) -> F:
+def needing_senders[F: Callable[..., Any]](handler: F) -> F:
     """Decorate `Service.handler` so that a use without `senders` raises an error that shows the
     correct form.
     """

@@ -14,7 +14,7 @@ from __future__ import annotations
 import asyncio
 import math
 from collections.abc import Awaitable, Callable
-from typing import Final, TypeVar
+from typing import Final
 
 from ciphermq._common import clock
 from ciphermq._common.telemetry import OutageLog, get_logger
@@ -39,8 +39,6 @@ from ciphermq.errors import (
     WaitTimeout,
 )
 from ciphermq.service.database import is_unavailable
-
-T = TypeVar("T")
 
 _TEMPORARY = (
     ClockWrong,
@@ -77,7 +75,7 @@ def is_temporary(error: Exception) -> bool:
     return isinstance(error, _TEMPORARY) or is_outage(error) or is_unavailable(error)
 
 
-async def retrying(
+async def retrying[T](
     what: str,
     step: Callable[[], Awaitable[T]],
     *,

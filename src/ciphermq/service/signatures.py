@@ -7,14 +7,14 @@ If a decorator's wrapper names its parameters, the wrapper's signature counts. I
 from __future__ import annotations
 
 import inspect
-import sys
+from annotationlib import Format
 from collections.abc import Callable
 from functools import partial
 from inspect import Parameter
 from types import MethodType
-from typing import Any, TypeAlias
+from typing import Any
 
-Function: TypeAlias = Callable[..., Any]
+type Function = Callable[..., Any]
 
 
 def takes(function: Function, count: int) -> bool:
@@ -102,16 +102,11 @@ def _body(function: Function) -> Function:
 
 
 def _signature(layer: Function) -> inspect.Signature:
-    options: dict[str, Any] = {}
-    if sys.version_info >= (3, 14):
-        from annotationlib import Format
-
-        # An annotation may name what is imported only for type checkers.
-        options["annotation_format"] = Format.FORWARDREF
+    # An annotation may name what is imported only for type checkers.
     try:
-        return inspect.signature(layer, follow_wrapped=False, **options)
+        return inspect.signature(layer, follow_wrapped=False, annotation_format=Format.FORWARDREF)
     except ValueError:  # a wrapper written in C, such as `functools.cache`, has no signature
-        return inspect.signature(layer, **options)
+        return inspect.signature(layer, annotation_format=Format.FORWARDREF)
 
 
 def _is_open(signature: inspect.Signature) -> bool:

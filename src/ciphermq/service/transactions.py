@@ -13,7 +13,7 @@ from contextlib import (
     contextmanager,
 )
 from functools import wraps
-from typing import Any, Protocol, TypeVar, cast
+from typing import Any, Protocol, cast
 
 from ciphermq.client.database import failures
 from ciphermq.client.database.drivers import AsyncDriver, BlockingDriver, driver_of
@@ -21,8 +21,6 @@ from ciphermq.client.database.operations import perform, perform_async
 from ciphermq.errors import UsageError
 from ciphermq.service import enclosing, outside_writes
 from ciphermq.service.unawaited import is_of_database, requiring_await
-
-F = TypeVar("F", bound=Callable[..., object])
 
 
 class TransactionSource(Protocol):
@@ -116,7 +114,7 @@ def note_send(transaction: Callable[[], ServiceTransaction]) -> None:
         outer.on_send()
 
 
-def db_first(method: F) -> F:
+def db_first[F: Callable[..., object]](method: F) -> F:
     """Decorate a method that sends or cancels, so that it raises a clear error if `db` is missing,
     comes second, or is Flask-SQLAlchemy's extension object.
     """

@@ -13,13 +13,12 @@ import warnings
 from collections.abc import Callable, Coroutine
 from contextlib import AbstractContextManager, nullcontext, suppress
 from functools import cache, wraps
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from ciphermq.client.database import failures, private_attributes
 from ciphermq.errors import UsageError
 
 _Send = Coroutine[Any, Any, object]
-F = TypeVar("F", bound=Callable[..., _Send])
 
 
 class _AsyncWork:
@@ -67,7 +66,7 @@ work, because a framework may enter and leave a block in different contexts.
 """
 
 
-def watched(method: F) -> F:
+def watched[F: Callable[..., _Send]](method: F) -> F:
     """Decorate `send_async` or `cancel_async`, so that a call without `await` is noticed.
 
     Each coroutine that the method returns is registered with the open `requiring_await` block for

@@ -100,7 +100,7 @@ class RobinHood(Layout):
             if 0 in some:
                 some = some[: some.index(0) + 1]
                 some[-1] = _ABOVE_ALL_TAGS
-            stop = next(compress(count(), map(ge, some, least)), _WINDOW)
+            stop = next(compress(count(), map(ge, some, least, strict=False)), _WINDOW)
             end += stop
             if stop < _WINDOW:
                 break

@@ -9,7 +9,7 @@ from contextlib import suppress
 from functools import partial
 from itertools import count, islice, takewhile
 from pathlib import Path
-from typing import Final, Self, TypeVar
+from typing import Final, Self
 
 from ciphermq._common.quantities import Seconds, to_seconds
 from ciphermq.errors import TableError, TableFull, TableRefused, UsageError
@@ -64,8 +64,6 @@ The writer normally sets a flag in the old file, but can't if it is killed first
 deleted. The check covers those cases. It takes longer than a lookup, so it is not done for each
 one.
 """
-
-T = TypeVar("T")
 
 
 def create_table(
@@ -245,7 +243,7 @@ class HashTable(_Table):
             UsageError: A key has the wrong size.
         """
         read, value = self._layout.read, self._value
-        slots = map(self._layout.find, self._hash.many(keys), keys)
+        slots = map(self._layout.find, self._hash.many(keys), keys, strict=False)
         return [None if slot < 0 else read(slot)[value] for slot in slots]
 
     def items(self) -> Iterator[tuple[bytes, bytes]]:
@@ -491,7 +489,7 @@ class TableReader(_Table):
         slot = self._layout.find(digest, key)
         return None if slot < 0 else self._layout.read(slot)[self._value]
 
-    def _consistently(self, read: Callable[[], T]) -> T:
+    def _consistently[T](self, read: Callable[[], T]) -> T:
         """Retry `read` until the table doesn't change during it, and return its result."""
         # `read` gives a consistent result if the writer's change counter is the same before and
         # after it (a seqlock). No memory barrier is needed, because between the two readings of the

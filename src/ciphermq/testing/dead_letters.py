@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Container, Iterator, Sequence
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 from ciphermq import sync
 from ciphermq.client.dead_letters import broker_ids
 from ciphermq.errors import NotFound
 from ciphermq.protocol.ids import DEAD_PREFIX
 
-_Failed: TypeAlias = Sequence[Container[tuple[str, str]]]
+type _Failed = Sequence[Container[tuple[str, str]]]
 """For each service, the messages on which a handler has failed, as pairs of the queue's name and
 the broker's id for the message.
 """

@@ -176,7 +176,7 @@ class RabbitNode:
     def _serves(self) -> bool:
         try:
             self.api("GET", f"health/checks/port-listener/{self.port}")
-        except (OSError, http.client.HTTPException, Unfinished):
+        except OSError, http.client.HTTPException, Unfinished:
             return False
         return True
 

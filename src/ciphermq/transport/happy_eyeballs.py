@@ -18,9 +18,7 @@ import errno
 from collections import deque
 from collections.abc import Callable, Coroutine, Sequence
 from functools import partial
-from typing import Any, Final, TypeVar
-
-T = TypeVar("T")
+from typing import Any, Final
 
 NEXT_ADDRESS_DELAY: Final = 0.25  # limit
 """How long one address of a host name may be silent before the next address is tried as well."""
@@ -45,7 +43,7 @@ def telling_error(errors: Sequence[BaseException]) -> BaseException:
     return (telling or errors)[-1]
 
 
-async def first_connected(
+async def first_connected[T](
     attempts: Sequence[Callable[[], Coroutine[Any, Any, T]]],
     close: Callable[[T], object],
     *,
@@ -86,6 +84,6 @@ def _has_connected(task: asyncio.Task[Any]) -> bool:
     return task.done() and not task.cancelled() and task.exception() is None
 
 
-def _close_surplus(close: Callable[[T], object], task: asyncio.Task[T]) -> None:
+def _close_surplus[T](close: Callable[[T], object], task: asyncio.Task[T]) -> None:
     if _has_connected(task):
         close(task.result())

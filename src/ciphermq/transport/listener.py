@@ -71,7 +71,8 @@ class TcpListener:
             self._socket = sockets.listen(self.where)
         except OSError as error:
             raise ConfigError(_cannot_listen(self.where, error)) from error
-        self.where = self._socket.getsockname()[:2]
+        host, port = self._socket.getsockname()[:2]
+        self.where = (host, port)
         self._accepting(True)
         return self.where
 
@@ -105,7 +106,7 @@ class TcpListener:
                 return
             try:
                 sock, name = self._socket.accept()
-            except (BlockingIOError, ConnectionAbortedError):
+            except BlockingIOError, ConnectionAbortedError:
                 return
             except OSError as error:
                 self._pause(error)

@@ -24,7 +24,7 @@ import json
 from collections.abc import Iterator, Mapping
 from enum import StrEnum
 from pathlib import Path
-from typing import Annotated, Any, Final, Literal, TypeVar, get_args
+from typing import Annotated, Any, Final, Literal, get_args
 
 from pydantic import (
     BaseModel,
@@ -40,8 +40,6 @@ from ciphermq._common import limits, textfile
 from ciphermq.errors import ConfigError
 from ciphermq.server.settings.server import LoggingSection
 from ciphermq.server.settings.values import MillisecondsValue, SecondsValue
-
-FileT = TypeVar("FileT", bound="ClientFile")
 
 _MAX_VALUE_LENGTH: Final = 80
 
@@ -281,7 +279,7 @@ class SenderFile(ClientFile):
         return {key: names for key, names in receivers.items() if len(names) > 1}
 
 
-def load_client_file(path: Path, kind: type[FileT]) -> tuple[FileT, list[str]]:
+def load_client_file[FileT: "ClientFile"](path: Path, kind: type[FileT]) -> tuple[FileT, list[str]]:
     """Return the parsed file with its paths made absolute, and a warning for each unknown key.
 
     Raises `ConfigError` if the file is invalid.
@@ -320,7 +318,7 @@ def _parse(path: Path) -> dict[str, Any]:
     return values
 
 
-def _with_absolute_paths(file: FileT, base: Path) -> FileT:
+def _with_absolute_paths[FileT: "ClientFile"](file: FileT, base: Path) -> FileT:
     changed: dict[str, Any] = {"tls": _absolute(file.tls, base)}
     if file.logging is not None:
         # A client's config.json has no `directory` or `console`. Reset them in case the file sets
@@ -330,10 +328,7 @@ def _with_absolute_paths(file: FileT, base: Path) -> FileT:
     return file.model_copy(update=changed)
 
 
-PartT = TypeVar("PartT", bound=BaseModel)
-
-
-def _absolute(part: PartT, base: Path) -> PartT:
+def _absolute[PartT: BaseModel](part: PartT, base: Path) -> PartT:
     paths = {
         name: textfile.written_path(str(value), base)
         for name in type(part).model_fields

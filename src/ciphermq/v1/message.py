@@ -129,7 +129,7 @@ def stored_id(data: Buffer) -> tuple[str, bytes]:
     if raw.isascii() and b"\n" not in raw and b"\r" not in raw:
         try:
             return check_message_id(_STORED.decode(raw).message_id), raw
-        except (msgspec.MsgspecError, RecursionError):
+        except msgspec.MsgspecError, RecursionError:
             pass  # fall back to `parse`, which accepts it or gives a better error
     found = parse(raw)
     return found.message_id, found.text

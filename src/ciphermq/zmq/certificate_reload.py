@@ -156,7 +156,7 @@ def _certificates_if_readable(path: Path) -> list[x509.Certificate]:
     # If the file is really unusable, the code that makes the context reports that.
     try:
         return _certificates(path)
-    except (OSError, CipherMQError):
+    except OSError, CipherMQError:
         return []
 
 

@@ -42,7 +42,7 @@ async def site(
             requests.append(await reader.readuntil(b"\r\n\r\n"))
             writer.write(answers[min(len(requests), len(answers)) - 1])
             await reader.read()
-        except (OSError, EOFError, asyncio.CancelledError):
+        except OSError, EOFError, asyncio.CancelledError:
             pass
         finally:
             writer.close()

@@ -75,7 +75,7 @@ async def cluster() -> AsyncIterator[DescribedCluster]:
             found = described.answer(urlsplit(target).path.split("/")[2])
             status = 500 if found is None else 200
             writer.write(f"HTTP/1.0 {status} X\r\n\r\n{json.dumps(found)}".encode())
-        except (OSError, EOFError):  # the test has cancelled the monitor during a request
+        except OSError, EOFError:  # the test has cancelled the monitor during a request
             pass
         finally:
             writer.close()

@@ -267,7 +267,7 @@ class Stage:
                     unhealthy.update(seen.get("partitions", ()))
                 for queue in node.api("GET", "queues"):
                     unhealthy.update(set(queue.get("members", ())) - set(queue.get("online", ())))
-            except (OSError, Unfinished):
+            except OSError, Unfinished:
                 unhealthy.add(node.erlang_name)
         return [node for node in self.nodes if node.erlang_name in unhealthy]
 

@@ -153,7 +153,7 @@ class _Directory:
         mark = make_mark(_disk_with(self._files), _DIRECTORY, last.lsn, 1, last, [])
         try:
             state = msgspec.msgpack.decode(content, type=SavedState)
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             return msgspec.msgpack.encode([mark, msgspec.Raw(content)])
         refs = iter(self._refs)
         pages = [

@@ -123,7 +123,7 @@ class Publishing:
                     channel.basic_publish("", self.queue, body.encode(), PERSISTENT, mandatory=True)
                     self.books.confirmed.add(body)
                 connection.close()
-            except (AMQPError, OSError):
+            except AMQPError, OSError:
                 self.stop.wait(AGAIN)
 
 
@@ -194,7 +194,7 @@ class Consuming:
                     if ending:
                         break
                 connection.close()
-            except (AMQPError, OSError):
+            except AMQPError, OSError:
                 self.stop.wait(AGAIN)
 
 

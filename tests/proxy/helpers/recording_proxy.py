@@ -42,7 +42,7 @@ class RecordingProxy:
         self.acts.append((vhost, act))
         return 0
 
-    async def statistics(self) -> AsyncGenerator[Snapshot, None]:
+    async def statistics(self) -> AsyncGenerator[Snapshot]:
         self.listening += 1
         try:
             while True:

@@ -327,7 +327,7 @@ async def test_a_scraper_that_stops_reading_is_left(monkeypatch: pytest.MonkeyPa
 async def test_a_name_that_no_dns_has_costs_datagrams_only() -> None:
     """A configuration file may contain a host name that no command would accept."""
 
-    async def snapshots() -> AsyncGenerator[Snapshot, None]:
+    async def snapshots() -> AsyncGenerator[Snapshot]:
         while True:
             yield snapshot()
             await asyncio.sleep(0.01)

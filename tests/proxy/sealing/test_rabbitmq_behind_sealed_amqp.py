@@ -293,7 +293,7 @@ async def test_it_cant_add_a_message_by_what_is_no_frame(company: Company) -> No
             writer.write(methods.HEARTBEAT_FRAME + b"\x02\0\x63\xff\xff\xff\xff" + FORGED)
             await reader.read()
             left.set()
-        except (asyncio.IncompleteReadError, ConnectionError):
+        except asyncio.IncompleteReadError, ConnectionError:
             pass  # the proxy also connects by itself, to learn the broker's Start
         finally:
             writer.close()

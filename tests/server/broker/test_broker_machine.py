@@ -617,7 +617,7 @@ class BrokerMachine(RuleBasedStateMachine):
             while work.step(2, self.rig.now):
                 pass
             assert work.moved == moved
-        except (BadRequest, NotFound, QueueFull):
+        except BadRequest, NotFound, QueueFull:
             assert moved == 0
         self.sync()
         self.stepped()

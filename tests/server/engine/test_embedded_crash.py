@@ -137,7 +137,7 @@ async def test_crashes_break_no_promise(
             await engine.start()
             await check(engine, disk, promises)
             await work(engine, promises, rng, backlog=paged)
-        except (Unavailable, JournalFailed):
+        except Unavailable, JournalFailed:
             crashes += 1
             assert disk.dead
         await engine.stop()

@@ -336,7 +336,7 @@ def outcome(it: Case, payload: str | None) -> str:
         return "refused"
     try:
         got = decode(SimpleNamespace(payload=payload.encode(), content_type="application/json"))
-    except (ValueError, msgspec.DecodeError):
+    except ValueError, msgspec.DecodeError:
         return "rejected"
     return "arrived" if content(got) == content(it.arriving) else "changed"
 

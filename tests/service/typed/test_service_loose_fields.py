@@ -5,7 +5,7 @@ from dataclasses import dataclass, make_dataclass
 from datetime import date, datetime
 from decimal import Decimal
 from types import SimpleNamespace
-from typing import Annotated, Any, Generic, Literal, NamedTuple, TypeVar
+from typing import Annotated, Any, Literal, NamedTuple
 from uuid import UUID
 
 import attrs
@@ -19,7 +19,6 @@ from ciphermq.errors import UsageError
 from ciphermq.service.typed.decoding import decoder_for
 from ciphermq.service.typed.encoding import encode
 
-T = TypeVar("T")
 REJECTED = object()
 
 
@@ -64,7 +63,7 @@ class Discounted(Price):
 
 
 @dataclass
-class Box(Generic[T]):
+class Box[T]:
     inside: T
 
 

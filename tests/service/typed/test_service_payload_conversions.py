@@ -7,7 +7,7 @@ from datetime import date, datetime, timedelta
 from decimal import Decimal
 from pathlib import Path
 from types import SimpleNamespace
-from typing import Annotated, Any, Generic, Literal, TypeVar
+from typing import Annotated, Any, Literal
 from uuid import UUID
 
 import pydantic
@@ -20,7 +20,6 @@ from ciphermq.service.typed.decoding import decoder_for
 from ciphermq.service.typed.encoding import encode
 from service.helpers.generated_payloads import content
 
-T = TypeVar("T")
 ID = UUID(int=1)
 
 
@@ -59,12 +58,12 @@ class Colour(enum.Enum):
 
 
 @dataclass
-class Box(Generic[T]):
+class Box[T]:
     it: T
 
 
 @dataclass
-class Tagging(Generic[T]):
+class Tagging[T]:
     it: T
 
     def __post_init__(self):
@@ -169,7 +168,7 @@ class Item(BaseModel):
 
 class Group(Item):
     kind: Literal["group"] = "group"
-    children: "list[Item | Group]"
+    children: list[Item | Group]
 
 
 def test_send_compares_each_part_of_a_tree_once(monkeypatch):
@@ -194,7 +193,7 @@ class Leaf:
 
 @dataclass
 class Node:
-    child: "Leaf | Node"
+    child: Leaf | Node
     kind: Literal["node"] = "node"
 
 

@@ -9,7 +9,7 @@ from dataclasses import InitVar, dataclass, field
 from datetime import UTC, date, datetime, timedelta, timezone
 from decimal import Decimal
 from types import SimpleNamespace
-from typing import Annotated, Any, Generic, Literal, LiteralString, NewType, TypeVar
+from typing import Annotated, Any, Literal, LiteralString, NewType, TypeAliasType
 from uuid import UUID
 from zoneinfo import ZoneInfo
 
@@ -18,14 +18,12 @@ import msgspec
 import pydantic
 import pytest
 from pydantic import BaseModel, ConfigDict, Field, computed_field
-from typing_extensions import TypeAliasType, TypedDict
+from typing_extensions import TypedDict
 
 from ciphermq.errors import UsageError
 from ciphermq.service.typed.decoding import decoder_for, describe_invalid
 from ciphermq.service.typed.encoding import encode
 from service.helpers.generated_payloads import content
-
-T = TypeVar("T")
 
 
 def read(annotation, payload, content_type=None):
@@ -76,7 +74,7 @@ class Price:
 
 
 @dataclass
-class Box(Generic[T]):
+class Box[T]:
     inside: T
     label: bytes = b"abcd"
 
@@ -122,13 +120,13 @@ class Down(BaseModel):
 
 @dataclass
 class Add:
-    left: "Add | Negate | int"
+    left: Add | Negate | int
     kind: Literal["add"] = "add"
 
 
 @dataclass
 class Negate:
-    left: "Add | Negate | int"
+    left: Add | Negate | int
     kind: Literal["negate"] = "negate"
 
 
@@ -176,9 +174,9 @@ def by_number(value):
     return "card" if "number" in (value if isinstance(value, dict) else vars(value)) else "paid"
 
 
-Event = TypeAliasType("Event", Invoice | Reminder)
-Tree = TypeAliasType("Tree", "list[Tree] | Invoice")
-Page = TypeAliasType("Page", list[T], type_params=(T,))
+type Event = Invoice | Reminder
+type Tree = list[Tree] | Invoice
+type Page[T] = list[T]
 ByFunction = Annotated[
     Annotated[Card, pydantic.Tag("card")] | Annotated[Paid, pydantic.Tag("paid")],
     pydantic.Discriminator(by_number),

@@ -10,13 +10,11 @@ import sqlite3
 from collections.abc import Callable, Mapping
 from contextlib import closing
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from simulation.runtime.connections import with_base
 from simulation.runtime.process import Process
 from simulation.runtime.scheduler import Scheduler
-
-_Result = TypeVar("_Result")
 
 _FULL: Final = 2
 _real_connect: Final = sqlite3.connect
@@ -131,7 +129,7 @@ class _WatchedConnection(sqlite3.Connection):
         if process and process.alive and not any(each.alive for each in connections.values()):
             self.database.flushed()
 
-    def _watch(self, real: Callable[..., _Result], *arguments: Any) -> _Result:
+    def _watch[Result](self, real: Callable[..., Result], *arguments: Any) -> Result:
         if not self._is_synced and self.total_changes != self._changes:
             self.database.about_to_commit()
         result = real(*arguments)

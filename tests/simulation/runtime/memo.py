@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Hashable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from datetime import datetime
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final
 from unittest.mock import patch
 
 from cryptography import x509
@@ -19,13 +19,11 @@ from ciphermq.crypto.keystore import keys
 from ciphermq.crypto.pki import crl, names
 from ciphermq.crypto.pki.verify import ChainVerifier
 
-T = TypeVar("T")
-
 _MOST_RESULTS: Final = 512
 _MISSING: Final[Any] = object()
 
 
-class Memo(Generic[T]):
+class Memo[T]:
     """The results that were used last."""
 
     def __init__(self) -> None:
@@ -72,7 +70,7 @@ _PURE: Final[tuple[tuple[object, str, Callable[..., Hashable], Memo[Any]], ...]]
 """Each function's owner and name, what its result depends on, and its results."""
 
 
-def _remembering(
+def _remembering[T](
     function: Callable[..., T], key: Callable[..., Hashable], memo: Memo[T]
 ) -> Callable[..., T]:
     return lambda *arguments: memo.get(key(*arguments), lambda: function(*arguments))

@@ -151,7 +151,7 @@ class _Callback:
         if self._call is not None:
             try:
                 self._context.run(self._call, *self._arguments)
-            except (SystemExit, KeyboardInterrupt):
+            except SystemExit, KeyboardInterrupt:
                 raise
             except BaseException as error:  # noqa: BLE001 - reported as a fault
                 self._loop.call_exception_handler({"exception": error})
@@ -213,7 +213,7 @@ class ProcessLoop(asyncio.BaseEventLoop):
             self._scheduler.after(when - self.time(), handle.run, self._process)
         return handle
 
-    def create_task(self, coro: Coroutine[Any, Any, Any], **options: Any) -> asyncio.Task[Any]:  # type: ignore[override]
+    def create_task(self, coro: Coroutine[Any, Any, Any], **options: Any) -> asyncio.Task[Any]:
         task = _NumberedTask(next(self._task_numbers), coro, loop=self, **options)
         self._process.tasks[task] = None
         task.add_done_callback(lambda done: self._process.tasks.pop(done, None))

@@ -137,7 +137,7 @@ _certificate = lru_cache(maxsize=256)(x509.load_der_x509_certificate)
 def _issued(certificate: x509.Certificate, issuer: x509.Certificate) -> bool:
     try:
         certificate.verify_directly_issued_by(issuer)
-    except (ValueError, InvalidSignature):
+    except ValueError, InvalidSignature:
         return False
     return True
 

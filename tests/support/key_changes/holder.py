@@ -10,7 +10,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable
 from contextlib import ExitStack
 from pathlib import Path
-from typing import ClassVar, Final, Protocol, TypeVar
+from typing import ClassVar, Final, Protocol
 
 import pytest
 
@@ -20,8 +20,6 @@ from ciphermq.client.identity.directory import IdentityDirectory
 from support.key_changes.machines import CA, PASSPHRASE, Machines
 from support.user import pages
 from support.waiting import until
-
-T = TypeVar("T")
 
 CLIENTS: Final = ("shop", "billing", "eve")
 COPY: Final = "copy"
@@ -182,7 +180,7 @@ class Holder(ABC):
         """Return the files of the identity on its own machine."""
         return self._with_identity(name, name, IdentityDirectory)
 
-    def _with_identity(self, name: str, machine: str, use: Callable[[Path], T]) -> T:
+    def _with_identity[T](self, name: str, machine: str, use: Callable[[Path], T]) -> T:
         with pytest.MonkeyPatch.context() as patch:
             for variable, value in self.variables(name, machine).items():
                 patch.setenv(variable, value)

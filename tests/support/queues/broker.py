@@ -15,7 +15,7 @@ import asyncio
 import time
 from collections.abc import AsyncIterator, Callable, Coroutine, Mapping
 from contextlib import asynccontextmanager, suppress
-from typing import Any, TypeVar
+from typing import Any
 
 from ciphermq._common import limits
 from ciphermq.errors import ConnectionLost
@@ -28,8 +28,6 @@ from ciphermq.testing.processes import free_port
 from ciphermq.transport import address
 from ciphermq.transport.options import LinkOptions
 from support.queues.deployment import Deployment
-
-T = TypeVar("T")
 
 TIMEOUT = 60.0
 """Seconds that a test waits for what must happen. Only a failing test waits that long."""
@@ -165,7 +163,7 @@ class Broker:
         """Whether this row of "What differs from one broker", in the cluster's page, applies."""
         return False
 
-    def run(self, work: Coroutine[Any, Any, T]) -> T:
+    def run[T](self, work: Coroutine[Any, Any, T]) -> T:
         """Await `work` in the broker's event loop, from another thread."""
         return asyncio.run_coroutine_threadsafe(work, self._loop).result()
 

@@ -247,7 +247,7 @@ class Node:
                 answer.read()
                 if answer.status != http.HTTPStatus.OK:
                     return False
-        except (OSError, http.client.HTTPException):
+        except OSError, http.client.HTTPException:
             return False
         finally:
             connection.close()

@@ -20,15 +20,13 @@ from collections.abc import AsyncIterator, Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AsyncExitStack, asynccontextmanager, contextmanager, suppress
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 from urllib.parse import quote, unquote, urlsplit
 
 import asyncpg
 import psycopg
 
 from support.sql.postgres import PASSWORD, USER, Postgres, shared_postgres
-
-T = TypeVar("T")
 
 BLOCKING = ("psycopg", "sqlalchemy", "django")
 DRIVERS = (*BLOCKING, "psycopg-async", "asyncpg", "sqlalchemy-async")

@@ -5,17 +5,14 @@ from __future__ import annotations
 import random
 from collections.abc import Iterable
 from pathlib import Path
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 
 class _Item(Protocol):
     path: Path
 
 
-Item = TypeVar("Item", bound=_Item)
-
-
-def shuffled(items: Iterable[Item], seed: int) -> list[Item]:
+def shuffled[Item: _Item](items: Iterable[Item], seed: int) -> list[Item]:
     """Shuffle the files, and the tests within each file. A file's tests stay together, because they
     may share an expensive fixture."""
     chance, mixed = random.Random(seed), list(items)

@@ -3,16 +3,14 @@
 from __future__ import annotations
 
 import os
-from typing import Final, TypeVar
+from typing import Final
 
 import pytest
-
-T = TypeVar("T")
 
 SOAK: Final = os.environ.get("LONG_TESTS") == "1"
 
 
-def sized(small: T, *, soak: T) -> T:
+def sized[T](small: T, *, soak: T) -> T:
     """Choose a test's size. `small` must still show the fault that the test guards against."""
     return soak if SOAK else small
 

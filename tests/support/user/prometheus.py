@@ -40,7 +40,7 @@ class Prometheus:
         """A query's result: samples with their labels. Empty while the server starts."""
         try:
             answer = self.client.get("query", params={"query": query}).json()
-        except (httpx.TransportError, json.JSONDecodeError):
+        except httpx.TransportError, json.JSONDecodeError:
             return []
         if answer["status"] == "error" and answer["errorType"] == "unavailable":
             return []

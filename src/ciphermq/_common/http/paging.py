@@ -11,7 +11,7 @@ import asyncio
 import heapq
 from collections.abc import Callable, Mapping, Sequence
 from itertools import islice
-from typing import Any, Final, Generic, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 from ciphermq._common import limits
 from ciphermq._common.http.views import Column, Kind, Paging, Table
@@ -21,16 +21,14 @@ _SLICE: Final = 1000
 millisecond.
 """
 
-_T = TypeVar("_T")
 
-
-class TableField(Generic[_T]):
+class TableField[T]:
     """A column, and the function that returns its value for an item."""
 
     def __init__(
         self,
         title: str,
-        value: Callable[[_T], Any],
+        value: Callable[[T], Any],
         kind: Kind = "text",
         *,
         view: str = "",
@@ -46,10 +44,10 @@ class _SortOrder(NamedTuple):
     descending: bool
 
 
-async def paged_table(
+async def paged_table[T](
     title: str,
-    fields: Sequence[TableField[_T]],
-    items: Sequence[_T],
+    fields: Sequence[TableField[T]],
+    items: Sequence[T],
     query: Mapping[str, str],
     *,
     name: str,
@@ -100,7 +98,7 @@ def _number(text: str | None, default: int, *, most: int) -> int:
         return default
 
 
-def _order(field: TableField[_T], first: TableField[_T], *, descending: bool) -> _SortOrder:
+def _order[T](field: TableField[T], first: TableField[T], *, descending: bool) -> _SortOrder:
     """Return the order for sorting by `field`, with ties broken by the field `first`.
 
     Rows without a value come last in either direction, and text is compared without case.
@@ -108,7 +106,7 @@ def _order(field: TableField[_T], first: TableField[_T], *, descending: bool) ->
     reverse = descending and field.column.kind in ("text", "name")
     sign = -1 if descending else 1
 
-    def key(item: _T) -> tuple[Any, ...]:
+    def key(item: T) -> tuple[Any, ...]:
         value, name = field.value(item), first.value(item)
         if value is None or value == "":
             return not reverse, 0, name
@@ -117,7 +115,7 @@ def _order(field: TableField[_T], first: TableField[_T], *, descending: bool) ->
     return _SortOrder(key, reverse)
 
 
-async def _select(items: Sequence[_T], order: _SortOrder, skip: int, count: int) -> list[_T]:
+async def _select[T](items: Sequence[T], order: _SortOrder, skip: int, count: int) -> list[T]:
     """Return `count` items after the first `skip`, in sorted order.
 
     The items are sorted in slices, so that the event loop can handle messages in between.

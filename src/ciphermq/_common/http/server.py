@@ -170,7 +170,7 @@ class HttpServer:
         for _ in range(_MAX_ACCEPTS):
             try:
                 sock, name = listening.accept()
-            except (BlockingIOError, ConnectionAbortedError):
+            except BlockingIOError, ConnectionAbortedError:
                 return
             except OSError:  # out of descriptors: pause, while new connections wait in the kernel
                 self._unwatch(listening)

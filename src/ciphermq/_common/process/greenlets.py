@@ -14,15 +14,13 @@ from __future__ import annotations
 import asyncio
 import selectors
 import sys
-from collections.abc import Awaitable, Generator, Iterator
+from collections.abc import Awaitable, Iterator
 from contextlib import contextmanager
-from typing import Any, TypeVar
+from typing import Any
 
 from ciphermq._common import system
 
 # ruff: noqa: SLF001 - asyncio exports these functions for the authors of event loops
-
-T = TypeVar("T")
 
 
 def are_threads() -> bool:
@@ -59,7 +57,7 @@ class _GreenletLoop(asyncio.SelectorEventLoop):
         with self._greenlet_state.entered():
             super().run_forever()
 
-    def run_until_complete(self, future: Awaitable[T] | Generator[Any, None, T]) -> T:
+    def run_until_complete[T](self, future: Awaitable[T]) -> T:
         with self._greenlet_state.entered():
             return super().run_until_complete(future)
 

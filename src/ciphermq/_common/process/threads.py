@@ -22,7 +22,7 @@ from concurrent.futures import Executor, Future
 from functools import partial
 from queue import Empty, SimpleQueue
 from threading import Condition, Event, Thread
-from typing import Any, Final, ParamSpec, TypeVar
+from typing import Any, Final
 from weakref import WeakSet
 
 from ciphermq._common import clock
@@ -44,8 +44,6 @@ __all__ = [
     "thread_and_task",
 ]
 
-P = ParamSpec("P")
-T = TypeVar("T")
 
 _SHARED_THREADS: Final = 16
 _EXIT_WAIT: Final = 5.0
@@ -67,7 +65,7 @@ class Threads(Executor):
         self._workers = PerProcess(partial(_Workers, most, name))
         _pools.add(self)
 
-    def submit(self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
+    def submit[**P, T](self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
         """Call `fn` in one of the threads; returns a future with its result."""
         if self._ended:
             raise RuntimeError(f"the threads {self._name} have been shut down")
@@ -96,7 +94,7 @@ class _Workers:
         self._threads: list[Thread] = []
         self._starting = threading.Lock()
 
-    def submit(self, call: Callable[[], T]) -> Future[T]:
+    def submit[T](self, call: Callable[[], T]) -> Future[T]:
         future: Future[T] = Future()
         self.under_way.add(future)
         future.add_done_callback(self.under_way.discard)
@@ -162,7 +160,7 @@ def standard_pool(most: int, name: str) -> Executor:
     return concurrent.futures.ThreadPoolExecutor(most, name)
 
 
-def _settle(future: Future[T], call: Callable[[], T]) -> None:
+def _settle[T](future: Future[T], call: Callable[[], T]) -> None:
     if not future.set_running_or_notify_cancel():
         return
     try:
@@ -173,14 +171,14 @@ def _settle(future: Future[T], call: Callable[[], T]) -> None:
         future.set_result(result)
 
 
-async def in_thread(function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
+async def in_thread[**P, T](function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
     """Run `function` in the shared pool and return its result, like `asyncio.to_thread`."""
     context = contextvars.copy_context()
     call = partial(context.run, function, *args, **kwargs)
     return await asyncio.get_running_loop().run_in_executor(shared, call)
 
 
-async def in_daemon_thread(call: Callable[[], T]) -> T:
+async def in_daemon_thread[T](call: Callable[[], T]) -> T:
     """Run `call` in a daemon thread, where it can block for ever and still let the program exit.
 
     `asyncio.to_thread` won't do for a call such as a read from a terminal where nobody types. Its
@@ -219,7 +217,7 @@ def thread_and_task() -> tuple[int, object]:
         return threading.get_ident(), None
 
 
-def in_background(function: Callable[P, object], /, *args: P.args, **kwargs: P.kwargs) -> None:
+def in_background[**P](function: Callable[P, object], /, *args: P.args, **kwargs: P.kwargs) -> None:
     """Run `function` in another thread, and don't wait for it."""
     shared.submit(function, *args, **kwargs)
 

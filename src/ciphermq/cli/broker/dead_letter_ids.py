@@ -11,7 +11,7 @@ from __future__ import annotations
 import uuid
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from ciphermq._common.hints import shell_words
 from ciphermq.cli.broker.peek import read_batches
@@ -19,8 +19,6 @@ from ciphermq.errors import AccessRefused, NotFound, ReceiverFault, Unavailable,
 
 if TYPE_CHECKING:
     from ciphermq.client.client import Client
-
-T = TypeVar("T")
 
 
 async def add_message_ids(client: Client, dead: str, rows: list[dict[str, Any]]) -> None:
@@ -33,7 +31,7 @@ async def add_message_ids(client: Client, dead: str, rows: list[dict[str, Any]])
         await _open_rows(client, dead, rows)
 
 
-async def for_each_copy(
+async def for_each_copy[T](
     client: Client, dead: str, wanted: str, act: Callable[[str], Awaitable[T]]
 ) -> list[T]:
     """Call `act` with the broker's id of each dead letter that `wanted` names; return the results.
@@ -79,7 +77,7 @@ async def _check_no_decoy(client: Client, dead: str, wanted: str) -> None:
     # If `wanted` is no UUID or the dead letters can't be listed, don't look for a decoy. The user
     # must still be able to act on a dead letter by the id under which the broker stores it. If the
     # queue or the broker is really unavailable, that action reports the error.
-    except (ValueError, AccessRefused, NotFound, Unavailable):
+    except ValueError, AccessRefused, NotFound, Unavailable:
         return
     senders = {row["sender"] for row in rows if message_id in row.get("broker_ids", ())}
     if not senders:

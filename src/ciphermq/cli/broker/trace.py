@@ -52,7 +52,7 @@ def _batch(message: str, found: dict[str, Any]) -> dict[str, Any]:
     from ciphermq.protocol.ids import message_id, parse_message_id
 
     batch_id, index = parse_message_id(message)
-    row = found | {"batch_id": message_id(batch_id, 0), "index": index}
+    row: dict[str, Any] = found | {"batch_id": message_id(batch_id, 0), "index": index}
     for name in [name for name in row if name.endswith("_ms")]:
         row[name.removesuffix("_ms")] = moment(row.pop(name))
     return row

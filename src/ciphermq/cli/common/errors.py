@@ -112,7 +112,7 @@ def ending(as_json: bool) -> Iterator[Ending]:
         sys.stdout.flush()
     except typer.Exit as request:
         end.status = request.exit_code
-    except (typer.Abort, KeyboardInterrupt):
+    except typer.Abort, KeyboardInterrupt:
         end.status = INTERRUPTED
     except TyperException as error:
         _show_usage_error(error, as_json=as_json)

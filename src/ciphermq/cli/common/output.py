@@ -66,7 +66,7 @@ def print_table(columns: Sequence[str], rows: Iterable[Sequence[object]]) -> Non
         return
 
     def wrapped(cells: Sequence[str]) -> Iterable[str]:
-        return map(_wrapped, cells, widths) if widths else cells
+        return map(_wrapped, cells, widths, strict=False) if widths else cells
 
     table = Table(box=None, pad_edge=False, header_style="bold")
     for index, column in enumerate(wrapped(columns)):
@@ -169,7 +169,7 @@ def moment(milliseconds: int | None) -> str | None:
         return None
     try:
         when = datetime.fromtimestamp(milliseconds / 1000, UTC)
-    except (ValueError, OverflowError, OSError):
+    except ValueError, OverflowError, OSError:
         return f"{milliseconds} ms"  # out of range for a date, so show the raw number
     return when.isoformat(timespec="milliseconds").replace("+00:00", "Z")
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, TypeVar
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
@@ -22,8 +22,6 @@ if TYPE_CHECKING:
     from ciphermq.client.identity.group_files import GroupFiles
     from ciphermq.protocol.grouprecord import GroupRecord
 
-T = TypeVar("T")
-
 
 @without_log()
 def complete_groups(ctx: typer.Context, incomplete: str) -> list[str]:
@@ -36,7 +34,7 @@ def complete_groups(ctx: typer.Context, incomplete: str) -> list[str]:
     home = ctx.params.get("home")
     try:
         found = _files(ctx.params.get("identity"), Path(home) if home else None).names()
-    except (CipherMQError, OSError):
+    except CipherMQError, OSError:
         return []
     return [name for name in found if name.startswith(incomplete)]
 
@@ -215,7 +213,7 @@ def _files(identity: str | None, home: Path | None) -> GroupFiles:
     return GroupFiles(where.state / GROUPS, owner, lambda: where.mounted_files(GROUPS))
 
 
-def _with_groups(access: ConnectionOptions, work: Callable[[Groups], Awaitable[T]]) -> T:
+def _with_groups[T](access: ConnectionOptions, work: Callable[[Groups], Awaitable[T]]) -> T:
     identity = load_identity(access)
 
     async def connected_work() -> T:

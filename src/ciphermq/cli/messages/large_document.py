@@ -8,7 +8,6 @@ from collections.abc import Callable
 from contextlib import ExitStack
 from hashlib import sha256
 from pathlib import Path
-from typing import TypeVar
 
 from cryptography.hazmat.primitives.ciphers import Cipher, algorithms, modes
 
@@ -16,8 +15,6 @@ from ciphermq._common.process.threads import in_daemon_thread
 from ciphermq.cli.messages.input import Input
 from ciphermq.cli.messages.lines import READ_SIZE
 from ciphermq.errors import StoreError, UsageError
-
-T = TypeVar("T")
 
 
 class LargeDocument:
@@ -74,6 +71,6 @@ class LargeDocument:
         """Return False, because `read` raises on a change."""
         return False
 
-    async def reading(self, read: Callable[[], T]) -> T:
+    async def reading[T](self, read: Callable[[], T]) -> T:
         """See `Content`."""
         return await in_daemon_thread(read)

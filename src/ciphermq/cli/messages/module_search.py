@@ -49,7 +49,7 @@ def _is_script(file: Path, package: str) -> bool:
     """Return whether `file` imports a sibling module without the package's name, like a script."""
     try:
         tree = ast.parse(file.with_suffix(".py").read_bytes())
-    except (OSError, SyntaxError, ValueError):
+    except OSError, SyntaxError, ValueError:
         return False  # importing the file will fail too, and report the error
     imported: set[str] = set()
     for node in ast.walk(tree):

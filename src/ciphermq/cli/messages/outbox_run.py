@@ -7,7 +7,7 @@ import json
 from abc import ABC, abstractmethod
 from collections.abc import Coroutine
 from contextlib import closing
-from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Final, cast
 
 from ciphermq._common import limits
 from ciphermq.cli.messages.input import Input
@@ -25,7 +25,6 @@ if TYPE_CHECKING:
     from ciphermq.client.outbox.sqlite.sqlite_outbox import Outbox
     from ciphermq.client.outbox.sqlite.sqlite_store import SqliteOutboxStore
 
-T = TypeVar("T")
 
 _MAX_BACKLOG: Final = 64 * limits.MIB
 """After adding this many bytes to an Outbox, a run waits until the relay has sent them. Only the
@@ -88,7 +87,7 @@ class OutboxRun(ABC):
         if self._backlog > _MAX_BACKLOG:
             await self._wait_until_confirmed()
 
-    async def _read_unless_relay_fails(self, reading: Coroutine[Any, Any, T]) -> T:
+    async def _read_unless_relay_fails[T](self, reading: Coroutine[Any, Any, T]) -> T:
         """Wait for input, and raise the relay's error if it fails meanwhile."""
         task = asyncio.ensure_future(reading)
         sending = asyncio.ensure_future(self._relay.drained())

@@ -87,7 +87,7 @@ class SentIndex:
         for (value,) in row.fetchall():
             try:
                 return json.loads(AESGCM(key).decrypt(value[:_NONCE], value[_NONCE:], None))
-            except (InvalidTag, ValueError):
+            except InvalidTag, ValueError:
                 raise StoreError(
                     f"a row of ciphermq_sent in {self._outbox.path} is damaged"
                 ) from None

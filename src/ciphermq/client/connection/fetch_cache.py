@@ -6,14 +6,12 @@ import asyncio
 import math
 from collections.abc import Callable, Coroutine
 from functools import partial
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from ciphermq._common.shielding import shield
 
-T = TypeVar("T")
 
-
-class FetchCache(Generic[T]):
+class FetchCache[T]:
     """A cache of data about other clients, by client id. Concurrent callers share one fetch."""
 
     def __init__(

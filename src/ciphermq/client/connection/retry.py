@@ -4,18 +4,16 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from typing import Final, TypeVar
+from typing import Final
 
 from ciphermq.client.connection.backoff import Backoff
 from ciphermq.errors import Unavailable
-
-T = TypeVar("T")
 
 _LAST_ANSWER: Final = 1.0
 """The last attempt starts when the timeout ends. It gets this many extra seconds to finish."""
 
 
-async def while_unavailable(attempt: Callable[[], Awaitable[T]], timeout: float) -> T:  # noqa: ASYNC109  (it raises the refusal, which a caller's timeout can't)
+async def while_unavailable[T](attempt: Callable[[], Awaitable[T]], timeout: float) -> T:  # noqa: ASYNC109  (it raises the refusal, which a caller's timeout can't)
     """Return the result of `attempt`, which must be safe to repeat.
 
     The first attempt is limited only by its own timeouts, not by `timeout`.

@@ -171,7 +171,7 @@ class StoreChanges:
         for what in list(pending):
             try:
                 await self.repeat(connection, what)
-            except (Unavailable, TokenAway):
+            except Unavailable, TokenAway:
                 continue
             except TransportError:
                 raise

@@ -10,7 +10,7 @@ from contextlib import (
     contextmanager,
     suppress,
 )
-from typing import Any, Final, Self, TypeVar, cast
+from typing import Any, Final, Self, cast
 
 from ciphermq.client.database import failures, guard, guard_hooks
 from ciphermq.client.database.drivers import (
@@ -29,8 +29,6 @@ from ciphermq.client.database.operations import (
 )
 from ciphermq.client.database.schema import TableSet
 from ciphermq.errors import CipherMQError, UsageError
-
-T = TypeVar("T")
 
 _NO_CURSOR: Final = "34000"
 _FAILED: Final = "25P02"
@@ -53,7 +51,9 @@ class ApplicationSide:
         # hooks, so an `OSError` during its commit always comes from its socket.
         self._explained_asyncpg_commit = _ExplainedErrors(tables, committing=True, hooks=False)
 
-    def run(self, connection: object, operation: Operation[T], *, transactional: bool = True) -> T:
+    def run[T](
+        self, connection: object, operation: Operation[T], *, transactional: bool = True
+    ) -> T:
         """Run `operation` in the open transaction of `connection`.
 
         Raises `UsageError` if the connection is in autocommit mode and has no open transaction,
@@ -65,7 +65,7 @@ class ApplicationSide:
                 raise self._autocommit(driver.HOW)
             return perform(self._after_check(operation), driver.execute)
 
-    async def run_async(
+    async def run_async[T](
         self, connection: object, operation: Operation[T], *, transactional: bool = True
     ) -> T:
         """Do what `run` does, on an asynchronous connection."""
@@ -189,7 +189,7 @@ class ApplicationSide:
         with self._explained:
             return driver_of(connection).in_transaction()
 
-    def _after_check(self, operation: Operation[T]) -> Operation[T]:
+    def _after_check[T](self, operation: Operation[T]) -> Operation[T]:
         if not self._checked:
             yield from self._tables.check()
             self._checked = True

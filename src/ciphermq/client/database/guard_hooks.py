@@ -226,7 +226,7 @@ class _PsycopgHooks(_CursorHooks):
         for name in self.METHODS:
             delattr(self.connection, name)
 
-    def _start_query(self) -> Generator[Any, Any, None]:
+    def _start_query(self) -> Generator[Any, Any]:
         self.guard.check(self.in_transaction())
         if self.observer is not None and not self._is_observed:
             self.observer("")

@@ -23,9 +23,7 @@ from __future__ import annotations
 import re
 from collections.abc import Awaitable, Callable, Generator, Sequence
 from functools import lru_cache
-from typing import Any, Final, TypeVar
-
-T = TypeVar("T")
+from typing import Any, Final
 
 Rows = list[tuple[Any, ...]]
 
@@ -130,7 +128,7 @@ def _joined(parts: tuple[tuple[str, int], ...]) -> str:
     return f"WITH {named} {texts[-1]}" if named else texts[-1]
 
 
-Operation = Generator[Sql, Rows, T]
+type Operation[T] = Generator[Sql, Rows, T]
 """A generator that yields statements, receives each statement's rows, and returns a result. A
 failed statement ends the operation.
 """
@@ -164,7 +162,7 @@ def for_any(text: str, keys: Sequence[Any]) -> Sql | None:
     return Sql(text, list(keys)) if keys else None
 
 
-def perform(operation: Operation[T], execute: Callable[[Sql], Rows]) -> T:
+def perform[T](operation: Operation[T], execute: Callable[[Sql], Rows]) -> T:
     """Run each statement of `operation` with `execute`, and return its result."""
     try:
         statement = next(operation)
@@ -177,7 +175,7 @@ def perform(operation: Operation[T], execute: Callable[[Sql], Rows]) -> T:
         operation.close()
 
 
-async def perform_async(operation: Operation[T], execute: Callable[[Sql], Awaitable[Rows]]) -> T:
+async def perform_async[T](operation: Operation[T], execute: Callable[[Sql], Awaitable[Rows]]) -> T:
     """Run each statement of `operation` with an asynchronous `execute`, and return its result."""
     try:
         statement = next(operation)

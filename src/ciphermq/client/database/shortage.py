@@ -8,14 +8,12 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
-from typing import Final, TypeVar
+from typing import Final
 from weakref import WeakMethod
 
 from ciphermq._common import clock
 from ciphermq._common.process.process_mark import PerProcess
 from ciphermq.client.database import failures
-
-T = TypeVar("T")
 
 SERVICE_IDLE_CONNECTION: Final = 30.0  # limit
 """How long a service keeps an unused connection to PostgreSQL. The relay's and the Inbox's own
@@ -67,7 +65,7 @@ class ConnectionShortage:
         """
         self._holders.add(WeakMethod(release, self._holders.discard))
 
-    def connect(self, login: Callable[[], T]) -> T:
+    def connect[T](self, login: Callable[[], T]) -> T:
         """Call `login`. If that fails at the server's connection limit, and an idle connection can
         be closed, try once more.
         """
@@ -81,7 +79,7 @@ class ConnectionShortage:
         with self._logging_in():
             return login()
 
-    async def connect_async(self, login: Callable[[], Awaitable[T]]) -> T:
+    async def connect_async[T](self, login: Callable[[], Awaitable[T]]) -> T:
         """Do what `connect` does, without blocking the event loop."""
         try:
             with self._logging_in():

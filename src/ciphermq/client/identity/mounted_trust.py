@@ -9,7 +9,6 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from pathlib import Path
-from typing import TypeVar
 
 import msgspec
 
@@ -18,8 +17,6 @@ from ciphermq._common.telemetry import get_logger
 from ciphermq.client.identity.trust import TrustContent, TrustFile
 from ciphermq.errors import IdentityError, StoreNotWritten, UsageError
 from ciphermq.protocol import ids
-
-T = TypeVar("T")
 
 _log = get_logger("client")
 
@@ -39,7 +36,7 @@ class MountedTrust(TrustFile):
         None if everything is stored.
         """
 
-    def _change(self, change: Callable[[TrustContent], T]) -> T:
+    def _change[T](self, change: Callable[[TrustContent], T]) -> T:
         def save_and_change(content: TrustContent) -> T:
             if self._unsaved is not None:
                 self._write(content)
@@ -52,7 +49,7 @@ class MountedTrust(TrustFile):
         except (StoreNotWritten, IdentityError) as error:
             return self._change_in_memory(change, error)
 
-    def _change_in_memory(self, change: Callable[[TrustContent], T], cause: Exception) -> T:
+    def _change_in_memory[T](self, change: Callable[[TrustContent], T], cause: Exception) -> T:
         """Apply `change` in memory only, because the state directory can't be written.
 
         A newer record of a known client is accepted, because refusing it would not make the older

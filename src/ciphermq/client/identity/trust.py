@@ -15,7 +15,7 @@ import json
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Annotated, Final, TypeVar
+from typing import Annotated, Final
 
 import msgspec
 from cryptography import x509
@@ -32,8 +32,6 @@ from ciphermq.crypto.pki.crl import RevocationList
 from ciphermq.crypto.pki.verify import ChainVerifier
 from ciphermq.errors import CertificateKeyChanged, RevocationListStale, StoreError, StoreNotWritten
 from ciphermq.protocol import grouprecord, ids, keyrecord
-
-T = TypeVar("T")
 
 ANY_KEY: Final = "0" * 64
 """A placeholder for the digest of a client's trusted certificate key, if that key may change.
@@ -272,7 +270,7 @@ class TrustFile:
         """Raise `RevocationListStale` if a higher number than the CRL's was seen."""
         _check_crl(self.read(), crl)
 
-    def _change(self, change: Callable[[TrustContent], T]) -> T:
+    def _change[T](self, change: Callable[[TrustContent], T]) -> T:
         """Apply `change` to the newest content, and write it if it differs.
 
         The changed content is written even when `change` raises. Raises `StoreError` if it can't

@@ -9,7 +9,6 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from functools import partial
 from hashlib import sha256
-from typing import TypeVar
 
 from ciphermq._common.clock import now_ms
 from ciphermq._common.hints import shell_words
@@ -26,8 +25,6 @@ from ciphermq.errors import (
     UnknownReceiver,
 )
 from ciphermq.protocol.cmq2 import frames
-
-T = TypeVar("T")
 
 
 async def client_record(
@@ -103,7 +100,7 @@ async def group_record(
     return await refetching(context, group, fetch)
 
 
-async def refetching(context: ClientContext, name: str, fetch: Callable[[], Awaitable[T]]) -> T:
+async def refetching[T](context: ClientContext, name: str, fetch: Callable[[], Awaitable[T]]) -> T:
     """Call `fetch`, which fetches and verifies the record of `name`, and retry after a race.
 
     A record that is older than one seen before normally means a rollback attack. But another task
@@ -121,7 +118,7 @@ async def refetching(context: ClientContext, name: str, fetch: Callable[[], Awai
             known_before = known.version
 
 
-async def _fetch(
+async def _fetch[T](
     context: ClientContext,
     name: str,
     unknown: str,
@@ -152,7 +149,7 @@ async def _fetch(
     # `accept` runs in a thread, because it takes a lock, and reads and may write the trust file.
     try:
         return await in_thread(accept, record)
-    except (RevocationListStale, ClockWrong):
+    except RevocationListStale, ClockWrong:
         # Our CRL has expired or is dated in the future. The broker may have a valid one.
         if not await context.crls.fetch():
             raise

@@ -33,7 +33,7 @@ from __future__ import annotations
 import inspect
 from collections.abc import Callable, Coroutine, Generator, Iterator
 from contextlib import contextmanager, suppress
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 import msgspec
 
@@ -76,9 +76,8 @@ number's timeout starts at the first such snapshot that has it, so a report can 
 between two snapshots.
 """
 
-T = TypeVar("T")
 
-Steps = Generator[Coroutine[Any, Any, Any], Any, T]
+type Steps[T] = Generator[Coroutine[Any, Any, Any], Any, T]
 """A generator that yields coroutines to run in the client's event loop, and is sent their results.
 The generator itself runs in the application's thread, because only that thread may use a SQLite
 Inbox.
@@ -530,7 +529,7 @@ class GapWatch:
             streams.restart(clock.now_ms())
         return True
 
-    def _review(self, change: Callable[[SeenStreams], T]) -> Steps[T]:
+    def _review[T](self, change: Callable[[SeenStreams], T]) -> Steps[T]:
         sightings = self._unsaved.copy()
         result: T
         if self._inbox is None:

@@ -389,7 +389,7 @@ class Batch(Sequence[Message]):
 
     def __iter__(self) -> Iterator[Message]:
         shared = repeat(self._messages), repeat(self.origin), repeat(self._settling)
-        return map(Message, self._indices, *shared)
+        return map(Message, self._indices, *shared, strict=False)
 
     def _message(self, index: int) -> Message:
         return Message(index, self._messages, self.origin, self._settling)

@@ -11,7 +11,7 @@ import math
 from collections.abc import AsyncIterator, Awaitable, Callable, Hashable
 from functools import partial
 from pathlib import Path
-from typing import Any, Self, TypeVar
+from typing import Any, Self
 
 from ciphermq._common import clock
 from ciphermq._common.quantities import Seconds
@@ -34,8 +34,6 @@ from ciphermq.client.receiving.receive_loop import ReceiveLoop
 from ciphermq.client.receiving.runs import UnsealedBatch
 from ciphermq.client.receiving.subscription import Subscription
 from ciphermq.errors import CipherMQError, UsageError
-
-T = TypeVar("T")
 
 Handler = Callable[[Message], Awaitable[object] | object]
 
@@ -391,7 +389,7 @@ class Receiver:
         self._affinity.check()
         self._source.renew_in_time()
 
-    async def _next(self, look: Callable[[], T | None]) -> T | None:
+    async def _next[T](self, look: Callable[[], T | None]) -> T | None:
         """Fill the buffer until `look` finds something in it, and return that. Return None if the
         receiver has stopped or reached its limit.
         """

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 from abc import abstractmethod
 from collections.abc import Callable, Sequence
-from typing import TypeVar
 
 from ciphermq._common.shielding import shield
 from ciphermq.client.receiving.acks import AckFlusher, BatchAcks
@@ -14,8 +13,6 @@ from ciphermq.client.receiving.messages import Batch
 from ciphermq.client.receiving.runs import UnsealedBatch
 from ciphermq.client.receiving.seen_numbers import SeenStreams, Sighting
 from ciphermq.protocol.bitmap import Bitmap
-
-T = TypeVar("T")
 
 
 class RemoteInbox(InboxBase):
@@ -61,7 +58,7 @@ class RemoteInbox(InboxBase):
         """
 
     @abstractmethod
-    async def review_async(
+    async def review_async[T](
         self, queue: str, sightings: Sequence[Sighting], change: Callable[[SeenStreams], T]
     ) -> T:
         """Internal: do what `review` does.

@@ -11,7 +11,7 @@ configure.
 from __future__ import annotations
 
 from collections import deque
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final
 
 from ciphermq._common import limits
 from ciphermq.protocol.body import HEAD_SIZE
@@ -49,10 +49,7 @@ class BatchItem:
         """The future batch in which the item waits, or None while it is not in a `Batcher`."""
 
 
-T = TypeVar("T", bound=BatchItem)
-
-
-class BatchGroup(Generic[T]):
+class BatchGroup[T: BatchItem]:
     """The items that will share a batch."""
 
     __slots__ = ("_due_first_ms", "_latest_ms", "count", "due_ms", "expires_ms", "items", "size")
@@ -107,7 +104,7 @@ class BatchGroup(Generic[T]):
         return True
 
 
-class Batcher(Generic[T]):
+class Batcher[T: BatchItem]:
     """Splits messages into batches, in the order they arrive."""
 
     def __init__(

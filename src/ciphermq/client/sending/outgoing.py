@@ -37,7 +37,7 @@ def as_headers(headers: Mapping[str, str] | None) -> dict[str, str]:
     """Return a copy of the headers. Their names and values are checked when they are encoded."""
     try:
         return dict(headers or ())
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         raise arguments.wrong("headers", "a mapping of names to text", headers) from None
 
 

@@ -3,13 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator
-from typing import Any, TypeVar
+from typing import Any
 
 from ciphermq.client import client as connection
 from ciphermq.client.sync.loop import Loop
 from ciphermq.protocol.topology import ExchangeType
-
-T = TypeVar("T")
 
 
 class BlockingAdministration:
@@ -453,5 +451,5 @@ class BlockingAdministration:
         return self._loop.run(self._client.trace(message_id))
 
 
-async def _collected(rows: AsyncIterator[T]) -> list[T]:
+async def _collected[T](rows: AsyncIterator[T]) -> list[T]:
     return [row async for row in rows]

@@ -8,7 +8,7 @@ import os
 from collections.abc import AsyncIterator, Iterable, Mapping
 from datetime import datetime
 from itertools import islice
-from typing import Any, Self, TypeVar
+from typing import Any, Self
 
 from ciphermq._common import arguments
 from ciphermq._common.process.signals import stopping_on_signals
@@ -22,8 +22,6 @@ from ciphermq.client.sending.splitting import CHUNK
 from ciphermq.client.sync.loop import Loop, result_of, wait_for_result
 from ciphermq.errors import Refused
 from ciphermq.protocol.message import OutgoingMessage, Payload
-
-T = TypeVar("T")
 
 
 class Sender:
@@ -422,6 +420,6 @@ class Relay:
             self._loop.run(self._relay.__aexit__(None, error, None))
 
 
-async def _until_none(queue: asyncio.Queue[T | None]) -> AsyncIterator[T]:
+async def _until_none[T](queue: asyncio.Queue[T | None]) -> AsyncIterator[T]:
     while (item := await queue.get()) is not None:
         yield item

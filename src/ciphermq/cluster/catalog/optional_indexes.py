@@ -50,5 +50,5 @@ async def _add(name: str, statement: str, connection: Any) -> None:
         # A transaction that locks only one table can't deadlock with another server.
         async with connection.transaction():
             await connection.execute(f"{_SHORT_WAIT}; {statement}")
-    except (asyncpg.DuplicateTableError, asyncpg.UniqueViolationError):
+    except asyncpg.DuplicateTableError, asyncpg.UniqueViolationError:
         return  # another server has just added the index

@@ -9,7 +9,7 @@ from __future__ import annotations
 import re
 from collections.abc import Callable
 from itertools import accumulate
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 import asyncpg
 import msgspec
@@ -23,8 +23,6 @@ from ciphermq.errors import CatalogError, NotFound
 from ciphermq.protocol.topology import Binding, ExchangeSpec, QueueSpec
 from ciphermq.server.catalog import postgres_schema as schema
 from ciphermq.server.catalog.postgres_pool import PostgresPool
-
-Spec = TypeVar("Spec", QueueSpec, ExchangeSpec)
 
 _TABLES: Final = """
     CREATE TABLE IF NOT EXISTS ciphermq_queues (name text PRIMARY KEY, settings text NOT NULL);
@@ -108,7 +106,7 @@ def _encode(spec: QueueSpec | ExchangeSpec) -> str:
     return msgspec.json.encode(stored).decode()
 
 
-def _decode(text: str, kind: type[Spec]) -> Spec:
+def _decode[Spec: (QueueSpec, ExchangeSpec)](text: str, kind: type[Spec]) -> Spec:
     members = msgspec.json.decode(text)
     if (updated := members.pop("updated", None)) is not None:
         members = {**updated, "declared": members}
@@ -193,13 +191,13 @@ class PostgresTopology:
         """Return the settings of a queue, or None."""
         return await self.find(QueueSpec(name))
 
-    async def find(self, spec: Spec) -> Spec | None:
+    async def find[Spec: (QueueSpec, ExchangeSpec)](self, spec: Spec) -> Spec | None:
         """Return the queue or exchange with the same name as `spec`, or None."""
         query = _GET.format(_TABLE_OF[type(spec)])
         found = await self._pool.ask(lambda connection: connection.fetchval(query, spec.name))
         return None if found is None else _decode(found, type(spec))
 
-    async def add(self, spec: Spec) -> Spec:
+    async def add[Spec: (QueueSpec, ExchangeSpec)](self, spec: Spec) -> Spec:
         """Add a queue or an exchange unless its name exists, and return the stored settings.
 
         When the queues are moved from the cluster to a server's journal, the emptied queues stay in

@@ -15,14 +15,11 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
-from typing import Any, Final, Protocol, TypeVar
+from typing import Any, Final, Protocol
 
 from ciphermq.errors import Refused, Unavailable
 from ciphermq.protocol.topology import Binding, ExchangeSpec, QueueSpec
 from ciphermq.server.catalog.postgres_pool import PostgresPool
-
-T = TypeVar("T")
-Spec = TypeVar("Spec", QueueSpec, ExchangeSpec)
 
 _BUSY_TIMEOUT: Final = 30.0
 """Seconds to wait for a database connection on which to lock a row. Only part of the pool may be
@@ -48,7 +45,7 @@ _BINDINGS: Final = """
 class SettingsDecoder(Protocol):
     """A function that decodes the settings in a row."""
 
-    def __call__(self, text: str, kind: type[Spec], /) -> Spec: ...
+    def __call__[Spec: (QueueSpec, ExchangeSpec)](self, text: str, kind: type[Spec], /) -> Spec: ...
 
 
 class TopologyLocks:
@@ -122,7 +119,7 @@ class TopologyLocks:
 
         await self._transaction(locked)
 
-    async def _transaction(self, work: Callable[[Any], Awaitable[T]]) -> T:
+    async def _transaction[T](self, work: Callable[[Any], Awaitable[T]]) -> T:
         async def run(connection: Any) -> T | Refused:
             try:
                 async with connection.transaction():

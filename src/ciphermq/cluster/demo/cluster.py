@@ -150,7 +150,7 @@ class LocalCluster:
         """Return whether this node is running, and every queue has a quorum without it."""
         try:
             node.api("GET", "health/checks/node-is-quorum-critical")
-        except (Unfinished, OSError):  # `Unfinished` means that a queue still needs the node
+        except Unfinished, OSError:  # `Unfinished` means that a queue still needs the node
             return False
         return True
 

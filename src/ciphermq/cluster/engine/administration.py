@@ -10,7 +10,7 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack
 from functools import partial
-from typing import Final, TypeVar
+from typing import Final
 
 from ciphermq._common.limits import MAX_PEEK
 from ciphermq._common.shielding import shield
@@ -32,8 +32,6 @@ from ciphermq.server.broker.queues import Queue
 from ciphermq.server.engine.arrivals import Arrivals
 from ciphermq.server.engine.interface import Peeked
 from ciphermq.server.engine.queue_state import peeked
-
-T = TypeVar("T")
 
 _POLL_INTERVAL: Final = 0.05
 _POLLS: Final = 20
@@ -160,7 +158,7 @@ class QueueAdministration:
         purged = self._payloads.purged
         await self._change(queue, lambda found: self._browser.drop_dead(found, broker_id, purged))
 
-    async def _change(self, name: str, work: Callable[[Queue], Awaitable[T]]) -> T:
+    async def _change[T](self, name: str, work: Callable[[Queue], Awaitable[T]]) -> T:
         """Await `work` while the queue is locked, and its prefetched batches are in RabbitMQ."""
         queue = await self._repaired(name)
         self._arrivals.require(name)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable
-from typing import TypeVar
 
 from asyncpg import DiskFullError
 
@@ -12,12 +11,11 @@ from ciphermq.errors import CatalogError, NoSpace, Unavailable
 
 _log = get_logger("engine")
 
-T = TypeVar("T")
 
 _outage = OutageLog(_log, "the database can be used again")
 
 
-async def available(work: Awaitable[T]) -> T:
+async def available[T](work: Awaitable[T]) -> T:
     """Await a request to the catalog, and turn its failure into `Unavailable` or `NoSpace`.
 
     Clients retry after `Unavailable`.

@@ -21,7 +21,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from functools import partial
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import msgspec
 
@@ -97,8 +97,6 @@ from ciphermq.server.engine.interface import (
     Sealed,
 )
 from ciphermq.server.engine.queue_state import PAUSED, states_of, sum_of
-
-T = TypeVar("T")
 
 _GUARANTEES: Final = Guarantees(
     partial_ack=False,
@@ -513,7 +511,7 @@ class RabbitEngine:
             for callback in self._on_group_change:
                 callback(notice.removeprefix(GROUP))
 
-    async def _request(self, work: Awaitable[T]) -> T:
+    async def _request[T](self, work: Awaitable[T]) -> T:
         """Await a client's request, or raise `Unavailable` if it is stuck without a majority."""
         async with self._node_check.needing_majority():
             return await work

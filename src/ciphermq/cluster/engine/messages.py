@@ -261,7 +261,7 @@ def foreign_properties(found: Basic.Properties, message_id: str) -> Basic.Proper
 def _can_be_written(name: str, value: Any) -> bool:
     try:
         encode.field_table({name: value})
-    except (TypeError, ValueError, OverflowError, RecursionError, struct.error):
+    except TypeError, ValueError, OverflowError, RecursionError, struct.error:
         return False
     return True
 

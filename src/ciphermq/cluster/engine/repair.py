@@ -19,7 +19,7 @@ import asyncio
 from collections.abc import Callable, Coroutine, Hashable, Iterable, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from ciphermq._common.telemetry import get_logger
 from ciphermq.cluster.catalog.topology import PostgresTopology
@@ -30,8 +30,6 @@ from ciphermq.cluster.engine.topology import ClusterTopology
 from ciphermq.errors import NotFound, PreconditionFailed, Refused, Unavailable
 from ciphermq.protocol.topology import Binding, ExchangeSpec, QueueSpec
 from ciphermq.server.broker import Broker
-
-T = TypeVar("T")
 
 _CHECK_INTERVAL: Final = 30.0
 """The minimum seconds between two checks of all exchanges and bindings."""
@@ -95,7 +93,7 @@ class TopologyRepair:
         """The number of queues and exchanges whose repair RabbitMQ has recently refused."""
         return len(self._failures | self._earlier_failures)
 
-    async def _run_shared(self, key: Hashable, work: Callable[[], Coroutine[Any, Any, T]]) -> T:
+    async def _run_shared[T](self, key: Hashable, work: Callable[[], Coroutine[Any, Any, T]]) -> T:
         """Run `work` and return its result. Concurrent calls with one `key` share a single run."""
         task = self._running.get(key)
         if task is None or task.done():

@@ -4,15 +4,13 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Coroutine
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from ciphermq._common.shielding import shield
 from ciphermq._common.task_set import TaskSet
 from ciphermq._common.telemetry import OutageLog, get_logger
 from ciphermq.cluster.engine.nodes.connections import end_tasks
 from ciphermq.errors import Refused, Unavailable
-
-T = TypeVar("T")
 
 _RETRY_DELAY: Final = 1.0
 
@@ -44,15 +42,15 @@ class EngineTasks:
         if not self.running:
             raise Unavailable("the broker is stopping")
 
-    def start(self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
+    def start[T](self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
         """Start a task that is cancelled when the engine stops."""
         return self._cancelled.start(work)
 
-    def track(self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
+    def track[T](self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
         """Start a task that the engine waits for when it stops."""
         return self._awaited.start(work)
 
-    async def shield(self, work: Coroutine[Any, Any, T]) -> T:
+    async def shield[T](self, work: Coroutine[Any, Any, T]) -> T:
         """Await `work`, which goes on even if the caller is cancelled."""
         task = self.track(work)
         try:
@@ -61,7 +59,7 @@ class EngineTasks:
             task.add_done_callback(_log_abandoned)
             raise
 
-    async def until_done(self, work: Callable[[], Awaitable[T]]) -> T:
+    async def until_done[T](self, work: Callable[[], Awaitable[T]]) -> T:
         """Retry `work` for as long as it raises `Unavailable` and the engine is running."""
         while True:
             try:

@@ -165,7 +165,7 @@ async def count_batches(options: ClusterOptions, database: DatabaseSection) -> i
             shared = await cluster.start()
             names = [*OWN_QUEUES, *(spec.name for spec in shared.queues)]
             return sum((await cluster.batches(names)).values())
-    except (ClusterError, CatalogError, Refused):
+    except ClusterError, CatalogError, Refused:
         return 0
 
 

@@ -103,7 +103,7 @@ def decode_key(data: bytes, what: str, secret: bytes | None = None) -> FileOpene
         raise IdentityError(f"{what} is damaged: {error}") from error
     try:
         suite = Suite(content[0])
-    except (ValueError, IndexError):
+    except ValueError, IndexError:
         raise IdentityError(f"{what} holds a key of a suite that this program lacks") from None
     head, private_key = content[:_HEAD], content[_HEAD:]
     if encrypted:

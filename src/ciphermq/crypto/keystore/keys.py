@@ -159,7 +159,7 @@ def unwrap(suite: Suite, private_key: PrivateKey, wrapped: bytes, info: bytes) -
     """Decrypt a session key that `wrap` sealed. Raises `WrapRefused` if it does not decrypt."""
     try:
         session_key = _HPKE[suite].decrypt(wrapped, private_key, info)
-    except (InvalidTag, ValueError):
+    except InvalidTag, ValueError:
         raise WrapRefused(
             "the session key can't be decrypted: it was not sealed to this key"
         ) from None

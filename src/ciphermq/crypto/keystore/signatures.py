@@ -46,7 +46,7 @@ def verifies(key: ec.EllipticCurvePublicKey, signature: bytes, data: bytes) -> b
         if canonical(signature, key.curve) != signature:
             return False
         key.verify(signature, data, algorithm)
-    except (InvalidSignature, ValueError):
+    except InvalidSignature, ValueError:
         return False
     return True
 

@@ -149,7 +149,7 @@ def open_keys(
             GroupKey(_SUITES[plain[at]], plain[at + 1 : at + FORMER_KEY_SIZE])
             for at in range(0, len(plain), FORMER_KEY_SIZE)
         ]
-    except (InvalidTag, KeyError):
+    except InvalidTag, KeyError:
         raise KeyRecordMalformed(f"the former keys of the group {group!r} are damaged") from None
     return (present, *former)
 

@@ -151,6 +151,6 @@ class RowKey:
         try:
             if len(claims.base_id) == 16:  # `struct` would silently truncate or pad another length
                 return self._cipher.decrypt(data[:_NONCE], data[_NONCE:], claims.encode())
-        except (InvalidTag, ValueError, OverflowError, struct.error):
+        except InvalidTag, ValueError, OverflowError, struct.error:
             pass
         raise RowForged("the row, its route or its times were changed in the database")

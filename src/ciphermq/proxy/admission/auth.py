@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterator
-from typing import TYPE_CHECKING, Final, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from ciphermq._common.limits import KIB
 from ciphermq._common.telemetry import get_logger
@@ -30,7 +30,6 @@ if TYPE_CHECKING:
 
 _VARINT, _FIXED64, _BYTES, _FIXED32 = 0, 1, 2, 5
 
-_Value = TypeVar("_Value", int, bytes)
 
 _log = get_logger("proxy.auth")
 
@@ -72,7 +71,7 @@ def decode_answer(data: bytes) -> AuthReply:
     return AuthReply(result == 0, reason, mechanism, Credentials(_last(sasl, 2, bytes) or b""))
 
 
-def _last(data: bytes, number: int, kind: type[_Value]) -> _Value | None:
+def _last[Value: (int, bytes)](data: bytes, number: int, kind: type[Value]) -> Value | None:
     """Return a field's value. If it occurs several times, the last one counts."""
     found = [value for at, value in _fields(data) if at == number and isinstance(value, kind)]
     return found[-1] if found else None

@@ -112,7 +112,7 @@ class SharedTable:
             # Open the table with no wait for unfinished writes. The other worker may have been
             # stopped in the middle of a write, and this event loop must not block.
             reader = read_table(path, patience=0.0)
-        except (FileNotFoundError, TableError):
+        except FileNotFoundError, TableError:
             return
         if _has_writer(reader):
             self._readers[number] = reader
@@ -130,7 +130,7 @@ def _has_writer(table: TableReader) -> bool:
     try:
         return table.has_writer
     # The table has just been replaced and its file deleted, so treat it as having no writer.
-    except (FileNotFoundError, TableError):
+    except FileNotFoundError, TableError:
         return False
 
 
@@ -158,7 +158,7 @@ class SharedHealth(Health):
                 if state == self._read.get(worker):
                     continue
                 entries = table.items()
-            except (FileNotFoundError, TableError):
+            except FileNotFoundError, TableError:
                 continue  # the other worker is writing its table; the next session will try again
             self._read[worker] = state
             for _, value in entries:
@@ -259,7 +259,7 @@ class SharedRouter(Router):
                 try:
                     entries = [_SESSIONS.unpack(value) for _, value in table.items()]
                 # The other worker is writing its table, so keep its previous counts.
-                except (FileNotFoundError, TableError):
+                except FileNotFoundError, TableError:
                     self._others[worker] = before.get(worker, Counter())
                 else:
                     self._others[worker] = Counter(

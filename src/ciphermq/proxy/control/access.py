@@ -189,7 +189,7 @@ def _suites(ciphers: str) -> list[str]:
     if ciphers:
         try:
             context.set_ciphers(ciphers)
-        except (ssl.SSLError, ValueError):
+        except ssl.SSLError, ValueError:
             raise ProxyError(f"OpenSSL knows none of these ciphers: {ciphers}") from None
     return [str(suite["name"]) for suite in context.get_ciphers()]
 

@@ -69,7 +69,7 @@ def understand(words: tuple[str, ...]) -> tuple[ControlCommand, ParsedCommand]:
 
 async def execute(
     proxy: ControlledProxy, words: tuple[str, ...], as_json: bool
-) -> AsyncGenerator[str, None]:
+) -> AsyncGenerator[str]:
     """Run a command, and yield its answer in chunks. Some commands yield nothing.
 
     Raises `CipherMQError`, usually `ProxyError`, when it fails.

@@ -12,7 +12,7 @@ import json
 import socket
 from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING, Final, NamedTuple, Protocol, TypeVar
+from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 
 from msgspec.structs import replace
 
@@ -69,7 +69,7 @@ class ControlledProxy(Protocol):
     async def vhost(self, vhost: str, act: VhostAct) -> int:
         """Apply `act` to every session of a virtual host; return how many there were."""
 
-    def statistics(self) -> AsyncGenerator[Snapshot, None]:
+    def statistics(self) -> AsyncGenerator[Snapshot]:
         """Yield the last second's statistics, once a second, until the iterator is closed."""
 
     async def health(self) -> Mapping[str, Mapping[str, object]]:
@@ -105,7 +105,7 @@ class CommandReply(NamedTuple):
 
 
 Do = Callable[[ControlledProxy, ParsedCommand], Awaitable[CommandReply | None]]
-Stream = Callable[[ControlledProxy, ParsedCommand, bool], AsyncGenerator[str, None]]
+Stream = Callable[[ControlledProxy, ParsedCommand, bool], AsyncGenerator[str]]
 
 
 class ControlCommand(NamedTuple):
@@ -123,9 +123,6 @@ class ControlCommand(NamedTuple):
 RULES: Final[list[ControlCommand]] = []
 """Every command. HELP sorts them by verb."""
 
-_Do = TypeVar("_Do", bound=Do)
-_Stream = TypeVar("_Stream", bound=Stream)
-
 
 def _texts(function: object, said: str | None) -> tuple[str, str]:
     """Return a command's line of help, and its longer text for the reference page."""
@@ -134,7 +131,7 @@ def _texts(function: object, said: str | None) -> tuple[str, str]:
     return (first.removesuffix("."), rest) if said is None else (said, text)
 
 
-def rule(usage: str, said: str | None = None) -> Callable[[_Do], _Do]:
+def rule[F: Do](usage: str, said: str | None = None) -> Callable[[F], F]:
     """Return a decorator that registers an async function as the control command `usage`.
 
     The function takes the proxy and the parsed command. It returns an answer or None, and raises
@@ -145,21 +142,21 @@ def rule(usage: str, said: str | None = None) -> Callable[[_Do], _Do]:
     line of help as `said`. The commands are registered from the bottom decorator upwards.
     """
 
-    def add(do: _Do) -> _Do:
+    def add(do: F) -> F:
         RULES.append(ControlCommand(CommandSyntax(usage), *_texts(do, said), do))
         return do
 
     return add
 
 
-def stream(usage: str) -> Callable[[_Stream], _Stream]:
+def stream[F: Stream](usage: str) -> Callable[[F], F]:
     """Return a decorator that registers an async generator as the control command `usage`.
 
     The generator takes the proxy, the parsed command, and whether to answer in JSON. It streams its
     answer until the client disconnects.
     """
 
-    def add(do: _Stream) -> _Stream:
+    def add(do: F) -> F:
         RULES.append(ControlCommand(CommandSyntax(usage), *_texts(do, None), None, do))
         return do
 

@@ -139,9 +139,7 @@ def _field(value: object) -> str:
 
 
 @stream("STAT LISTEN JSON|HUMAN [filter]")
-async def listen(
-    proxy: ControlledProxy, call: ParsedCommand, as_json: bool
-) -> AsyncGenerator[str, None]:
+async def listen(proxy: ControlledProxy, call: ParsedCommand, as_json: bool) -> AsyncGenerator[str]:
     """Show statistics once a second until the client disconnects, optionally filtered.
 
     JSON prints one object on each line. A filter that names an unknown vhost, backend or source

@@ -14,7 +14,7 @@ import contextlib
 import ssl
 import struct
 from collections.abc import Callable
-from typing import Any, Final, NamedTuple, TypeVar, cast
+from typing import Any, Final, NamedTuple, cast
 
 import pamqp.base
 import pamqp.commands as spec
@@ -31,8 +31,6 @@ from ciphermq.proxy.migration import limits
 from ciphermq.proxy.migration.message import FRAME_OVERHEAD, MovedMessage
 from ciphermq.proxy.migration.methods import AmqpDeclareQueue, AmqpOpen
 from ciphermq.transport import sockets
-
-Method = TypeVar("Method", bound=pamqp.base.Frame)
 
 _HEAD: Final = struct.Struct(">BHI")
 _METHOD: Final = struct.Struct(">HH")
@@ -223,7 +221,9 @@ class AmqpClient(asyncio.Protocol):
 
     # --- sending --------------------------------------------------------------------------------
 
-    async def call(self, method: pamqp.base.Frame, *answers: type[Method]) -> Method:
+    async def call[Method: pamqp.base.Frame](
+        self, method: pamqp.base.Frame, *answers: type[Method]
+    ) -> Method:
         """Send a method on the channel, and return the broker's answer."""
         self._send(_CHANNEL, method)
         return await self._expect(*answers)
@@ -306,7 +306,7 @@ class AmqpClient(asyncio.Protocol):
             return
         self._transport.write(data)
 
-    async def _expect(self, *answers: type[Method]) -> Method:
+    async def _expect[Method: pamqp.base.Frame](self, *answers: type[Method]) -> Method:
         if self.failure is not None:
             raise self.failure
         self._awaited = answers

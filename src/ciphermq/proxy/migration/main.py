@@ -188,7 +188,7 @@ class _Command:
             await self._begin(await self._next(known, logins), logins)
         except MoveStopped:
             raise
-        except (CipherMQError, asyncio.CancelledError):
+        except CipherMQError, asyncio.CancelledError:
             known = self._records.read()
             if known is not None and known.held and not self._args.dry_run:
                 await self._release(known)

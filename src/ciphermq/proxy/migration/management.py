@@ -245,5 +245,5 @@ def _reason(answer: httpx.Response) -> str:
     try:
         said = answer.json()
         return f"{answer.status_code} {said.get('reason') or said.get('error')}"
-    except (ValueError, AttributeError):
+    except ValueError, AttributeError:
         return f"{answer.status_code} {answer.text[:200]}"

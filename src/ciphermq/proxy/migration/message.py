@@ -143,7 +143,7 @@ class MovedMessage(NamedTuple):
             rest, _ = read_long(self.header, start)
             exchange, at = read_short(rest, 0)
             key, at = read_short(rest, at)
-        except (ValueError, AmqpFault):
+        except ValueError, AmqpFault:
             raise MoveError(_NOT_WRAPPED) from None
         header = rest[at:]
         # The unpacked content header must announce the same body size as the wrapped message has.

@@ -238,7 +238,7 @@ def check_identity(directory: str, keys: str) -> None:
 def _is_local(client: Endpoint) -> bool:
     try:
         peer = ipaddress.ip_address(client.sock.getpeername()[0])
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return False
     mapped = getattr(peer, "ipv4_mapped", None)
     return (mapped or peer).is_loopback

@@ -134,7 +134,7 @@ def _read_1(line: bytes) -> ClientAddress | None:
         if any(one.version != version for one in addresses):
             raise ValueError(version)
         return ClientAddress(str(addresses[0]), _port(port), str(addresses[1]), _port(to_port))
-    except (ValueError, KeyError):
+    except ValueError, KeyError:
         raise BadProxyHeader(f"an invalid PROXY header: {line[:-2]!r}") from None
 
 

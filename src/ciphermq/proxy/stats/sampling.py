@@ -114,7 +114,7 @@ class Sampler:
                 pools[size] = current + now, highest + most
         return Sample(self._loop.time(), tally, process, spilled, pools, reports)
 
-    async def snapshots(self) -> AsyncGenerator[Snapshot, None]:
+    async def snapshots(self) -> AsyncGenerator[Snapshot]:
         """Yield one snapshot per period, until the iterator is closed."""
         self._readers += 1
         if self._ticker is None:

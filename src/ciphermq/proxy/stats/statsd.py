@@ -83,7 +83,7 @@ class StatsdSender:
     def __init__(
         self,
         destination: Destination,
-        snapshots: Callable[[], AsyncGenerator[Snapshot, None]],
+        snapshots: Callable[[], AsyncGenerator[Snapshot]],
         per_source: Callable[[], bool],
     ) -> None:
         self.destination = destination
@@ -150,7 +150,7 @@ class StatsdSender:
     def _send_one(self, sock: socket.socket, line: bytes, address: Any) -> None:
         try:
             sock.sendto(line, address)
-        except (BlockingIOError, ConnectionRefusedError):
+        except BlockingIOError, ConnectionRefusedError:
             self.lost += 1
 
     def _log_change(self, trouble: str, place: str) -> None:
@@ -167,7 +167,7 @@ class StatsdSenders:
 
     def __init__(
         self,
-        snapshots: Callable[[], AsyncGenerator[Snapshot, None]],
+        snapshots: Callable[[], AsyncGenerator[Snapshot]],
         per_source: Callable[[], bool],
     ) -> None:
         self._snapshots = snapshots

@@ -167,7 +167,7 @@ class ListeningSockets:
                         for sock in some
                     ]
                     prepared[listener] = open_sockets(listener, self._workers, own)
-        except (ListenFailed, OSError):
+        except ListenFailed, OSError:
             close_sockets(prepared)
             raise
         return prepared

@@ -216,7 +216,7 @@ class LogWriter:
                 if console:
                     self._console.write(console)
                     self._console.flush()
-            except (OSError, ValueError):
+            except OSError, ValueError:
                 self.failures += 1
         if self._file is not None:
             self._file.close()

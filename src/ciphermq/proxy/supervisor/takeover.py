@@ -220,7 +220,7 @@ class OldProcess:
         try:
             async with asyncio.timeout(PROXY_HANDOVER_TIMEOUT):
                 await self._pipe.ask(Apply(UpdateBackend(backend, backend)))
-        except (TimeoutError, ChannelLost):
+        except TimeoutError, ChannelLost:
             pass  # the next step fails in the same way, and reports it
         except ProxyError as error:
             if str(error) != _TOO_EARLY:

@@ -27,7 +27,7 @@ from bisect import bisect_left, insort
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from itertools import chain, count, islice
-from typing import Any, Final, Generic, NoReturn, Protocol, TypeVar
+from typing import Any, Final, NoReturn, Protocol
 
 from ciphermq.protocol.bitmap import Bitmap
 
@@ -57,11 +57,7 @@ class OrderedPage(Protocol):
     entries: list[Any] | None
 
 
-E = TypeVar("E", bound=OrderedEntry)
-P = TypeVar("P", bound=OrderedPage)
-
-
-class ReadyQueue(Generic[E, P]):
+class ReadyQueue[E: OrderedEntry, P: OrderedPage]:
     """The ready entries of a queue, in order.
 
     A queue has two of these: one for sealed batches, and one for messages of an extension's kind.

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Iterator
-from typing import Generic, Protocol, TypeVar
+from typing import Protocol
 
 
 class RotationMember(Protocol):
@@ -25,10 +25,7 @@ class RotationMember(Protocol):
     def can_take(self) -> bool: ...
 
 
-C = TypeVar("C", bound=RotationMember)
-
-
-class ConsumerRotation(Generic[C]):
+class ConsumerRotation[C: RotationMember]:
     """A queue's consumers, served round-robin."""
 
     def __init__(self) -> None:
@@ -100,7 +97,7 @@ class ConsumerRotation(Generic[C]):
         return consumer
 
 
-def _next(waiting: deque[C], eligible: Callable[[C], bool] | None) -> C | None:
+def _next[C: RotationMember](waiting: deque[C], eligible: Callable[[C], bool] | None) -> C | None:
     for _ in range(len(waiting)):
         consumer = waiting.popleft()
         if consumer.can_take:

@@ -11,16 +11,15 @@ from __future__ import annotations
 import heapq
 import math
 from collections.abc import Callable, Iterable
-from typing import Final, Generic, TypeVar
+from typing import Final
 
-T = TypeVar("T")
 _CLEAN_FROM: Final = 64
 """Cancelled timers stay in their bucket until a clean-up. The clean-up is not worth its time while
 a bucket has fewer cancelled timers than this. The same threshold applies to the list of buckets.
 """
 
 
-class TimerWheel(Generic[T]):
+class TimerWheel[T]:
     """Timers of one type. `wanted` says whether an item's timer is still needed."""
 
     def __init__(self, quantum_ms: int, wanted: Callable[[T], bool]) -> None:

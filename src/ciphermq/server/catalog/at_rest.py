@@ -169,7 +169,7 @@ class AtRestKey:
         """Reverse `encrypt`; raise a `CatalogError` that names `client` if that fails."""
         try:
             return self._cipher.decrypt(sealed[:_NONCE_SIZE], sealed[_NONCE_SIZE:], associated)
-        except (InvalidTag, ValueError):
+        except InvalidTag, ValueError:
             raise undecryptable_key(
                 f"the stored key record of {client!r} can't be decrypted: the catalog was changed "
                 "by something other than this server; have the client register its key again"
@@ -184,7 +184,7 @@ class AtRestKey:
         """Whether `check` is a result of `check_value` for this key."""
         try:
             self._cipher.decrypt(check[:_NONCE_SIZE], check[_NONCE_SIZE:], _CHECK_LABEL)
-        except (InvalidTag, ValueError):
+        except InvalidTag, ValueError:
             return False
         return True
 

@@ -9,15 +9,13 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable
 from itertools import islice
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import msgspec
 
 from ciphermq._common import limits
 from ciphermq.protocol.v1_format import is_internal_id
 from ciphermq.server.catalog.interface import CatalogExtension, Publication
-
-R = TypeVar("R")
 
 
 class BatchRow(msgspec.Struct):
@@ -112,7 +110,7 @@ class PendingMetadata:
                 row.first_dead_ms = row.first_dead_ms or at_ms
                 row.last_dead_ms = at_ms
 
-    def message_row(self, internal_id: bytes, new_row: Callable[[bytes], R]) -> R | None:
+    def message_row[R](self, internal_id: bytes, new_row: Callable[[bytes], R]) -> R | None:
         """Return a 1.x message's row, which is added if necessary; None if the buffer is full.
 
         The caller holds `lock`.
@@ -122,7 +120,7 @@ class PendingMetadata:
             row = self._messages[internal_id] = new_row(internal_id)
         return row
 
-    def restore_message_row(self, internal_id: bytes, taken: R) -> R:
+    def restore_message_row[R](self, internal_id: bytes, taken: R) -> R:
         """Put a row that `take` has removed back into the buffer; return the row now buffered.
 
         The row describes a message of a CipherMQ 1.x client. If the buffer has a newer row for the
@@ -196,5 +194,5 @@ class MetadataNotes:
             self.extension.spool_notes()
 
 
-def _pop_oldest(rows: dict[bytes, R], limit: int) -> list[R]:
+def _pop_oldest[R](rows: dict[bytes, R], limit: int) -> list[R]:
     return [rows.pop(name) for name in list(islice(rows, limit))]

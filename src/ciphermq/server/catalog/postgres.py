@@ -12,7 +12,7 @@ from __future__ import annotations
 import time
 from collections.abc import Awaitable, Callable
 from pathlib import Path
-from typing import Any, Final, Protocol, TypeVar
+from typing import Any, Final, Protocol
 
 from ciphermq._common import limits
 from ciphermq._common.clock import RetentionClock, from_source
@@ -31,8 +31,6 @@ from ciphermq.server.catalog.postgres_writer import MessageWriter, MetadataWrite
 from ciphermq.server.catalog.renewals import PostgresRenewals
 from ciphermq.server.catalog.sqlite_schema import TRACE_COLUMNS
 from ciphermq.server.settings import DatabaseSection
-
-T = TypeVar("T")
 
 _MIGRATION_TIMEOUT: Final = 3600.0
 
@@ -273,7 +271,7 @@ class PostgresCatalog(MetadataNotes):
                 raise self.pool.failed(error) from None
         return await self._ask(lambda connection: connection.fetchrow(query, name))
 
-    async def _ask(self, work: Callable[[Connection], Awaitable[T]]) -> T:
+    async def _ask[T](self, work: Callable[[Connection], Awaitable[T]]) -> T:
         """Run `work`, which must be safe to repeat. Raises `CatalogError` if the database fails."""
         return await self.pool.ask(work, retry=True)
 

@@ -16,7 +16,7 @@ import contextlib
 import ssl
 from collections.abc import AsyncIterator, Awaitable, Callable
 from socket import gaierror
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 from weakref import WeakSet
 
 import asyncpg
@@ -42,8 +42,6 @@ from ciphermq.transport.asyncpg_loop import loop_for
 DATABASE_TIMEOUT: Final = 10.0
 """Seconds after which one statement, or one attempt to connect, times out."""
 
-
-T = TypeVar("T")
 
 _BROKEN: Final = (
     ConnectionError,
@@ -181,7 +179,7 @@ class PostgresPool:
         finally:
             await pool.release(connection, timeout=DATABASE_TIMEOUT)
 
-    async def ask(self, work: Callable[[Any], Awaitable[T]], *, retry: bool = False) -> T:
+    async def ask[T](self, work: Callable[[Any], Awaitable[T]], *, retry: bool = False) -> T:
         """Run `work` with a connection; raise `CatalogError` if the database fails.
 
         With `retry`, `work` runs once more on another connection if the first one is broken, as all
@@ -216,7 +214,7 @@ class PostgresPool:
         try:
             return await self._log_in(host)
         # A pooler reports a wrong password as a protocol violation.
-        except (asyncpg.InvalidPasswordError, asyncpg.ProtocolViolationError):
+        except asyncpg.InvalidPasswordError, asyncpg.ProtocolViolationError:
             now = asyncio.get_running_loop().time()
             if self._database.password_command is None or now < self._next_fetch:
                 raise

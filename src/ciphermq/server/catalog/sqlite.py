@@ -17,7 +17,7 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import Future
 from hashlib import sha256
 from pathlib import Path
-from typing import Any, Final, Protocol, TypeVar
+from typing import Any, Final, Protocol
 
 import msgspec
 
@@ -33,8 +33,6 @@ from ciphermq.server.catalog.identity import FIRST_CHECK, of_sqlite
 from ciphermq.server.catalog.interface import CatalogExtension, KeyEntry
 from ciphermq.server.catalog.pending import MetadataNotes
 from ciphermq.server.catalog.renewals import SqliteRenewals
-
-T = TypeVar("T")
 
 _BUSY_TIMEOUT_MS: Final = 10_000
 """How long to wait for a locked file. A backup may lock it for a moment."""
@@ -281,7 +279,7 @@ class SqliteCatalog(MetadataNotes):
 
     # --- thread -------------------------------------------------------------------------------
 
-    async def call(self, work: Callable[[sqlite3.Connection], T]) -> T:
+    async def call[T](self, work: Callable[[sqlite3.Connection], T]) -> T:
         """Run `work` on the catalog's thread; SQLite's errors become `CatalogError`."""
         if self._thread is None or self._stopping:
             raise CatalogError("the catalog is not open")

@@ -8,7 +8,7 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final
 
 from ciphermq._common import limits
 from ciphermq.server.journal.disk import NO_SPACE, Files
@@ -35,8 +35,6 @@ _LENT_FRACTION: Final = 8
 records. The rest is needed for the copies that compaction makes.
 """
 _PAGE: Final = 4 * limits.KIB
-
-T = TypeVar("T")
 
 
 class Reserve:
@@ -127,7 +125,7 @@ class Reserve:
         if size > self.held:
             self._grow(size)
 
-    def retry(self, write: Callable[[], T], need: int) -> T:
+    def retry[T](self, write: Callable[[], T], need: int) -> T:
         """Call `write` until the disk has space for it, releasing `need` bytes after each failure.
 
         Raises the `OSError` of a full disk when the reserve is used up.

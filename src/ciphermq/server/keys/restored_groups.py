@@ -50,7 +50,7 @@ def _read(path: Path) -> dict[str, int] | None:
         found: dict[str, int] | None = msgspec.json.decode(
             path.read_bytes(), type=dict[str, int] | None
         )
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return {}
     except OSError as error:
         # Don't advise deleting the file. It may be intact, and without it the broker would no

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Mapping
 from operator import attrgetter
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from msgspec.structs import replace
 
@@ -34,8 +34,6 @@ from ciphermq.server.page.queue_history import QueueHistory
 from ciphermq.server.page.scanning import find_queues, matching
 from ciphermq.server.requests import messages, topology
 from ciphermq.server.sessions.audit_entries import record_request
-
-T = TypeVar("T")
 
 HTTP_FIRST: Final = 20  # limit
 """How many of a queue's batches the page shows at a time."""
@@ -316,7 +314,7 @@ class QueueViews:
         await self._recorded(client, command, topology.pause(self._context, client, command))
         return f"You have {'paused' if paused else 'resumed'} {name}."
 
-    async def _recorded(self, client: str, command: Request, work: Awaitable[T]) -> T:
+    async def _recorded[T](self, client: str, command: Request, work: Awaitable[T]) -> T:
         """Await `work`, and record it in the audit trail as if `client` had sent `command`."""
         try:
             result = await work

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Callable, Iterable
 from itertools import islice
-from typing import TypeVar
 
 from ciphermq._common import limits
 from ciphermq.protocol.ids import DEAD_PREFIX
@@ -13,10 +12,8 @@ from ciphermq.protocol.payload import parse_queue
 from ciphermq.protocol.topology import QueueInfo
 from ciphermq.server.engine.interface import Engine
 
-_T = TypeVar("_T")
 
-
-async def slices(items: Iterable[_T]) -> AsyncIterator[list[_T]]:
+async def slices[T](items: Iterable[T]) -> AsyncIterator[list[T]]:
     """Iterate over `items`, one slice in each iteration of the event loop."""
     left = iter(items)
     while some := list(islice(left, limits.HTTP_METRIC_SLICE)):
@@ -24,7 +21,7 @@ async def slices(items: Iterable[_T]) -> AsyncIterator[list[_T]]:
         await asyncio.sleep(0)
 
 
-async def matching(items: Iterable[_T], wanted: Callable[[_T], object]) -> list[_T]:
+async def matching[T](items: Iterable[T], wanted: Callable[[T], object]) -> list[T]:
     """Return the items that are `wanted`."""
     return [item async for some in slices(items) for item in some if wanted(item)]
 

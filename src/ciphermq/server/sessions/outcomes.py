@@ -4,12 +4,10 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from ciphermq._common.telemetry import OutageLog, get_logger
 from ciphermq.errors import CatalogError, InternalError, JournalFailed, Refused, Unavailable
-
-T = TypeVar("T")
 
 CATALOG_UNAVAILABLE: Final = "the broker can't use its catalog for this; its log has the reason"
 """What a client is told when the catalog fails. The 1.x protocol has no error codes, so
@@ -21,7 +19,7 @@ _catalog_failures = OutageLog(_log, None)
 """Clients repeat a request for as long as the catalog fails. The catalog itself logs the end."""
 
 
-def when_done(outcome: Awaitable[T], then: Callable[[asyncio.Future[T]], None]) -> None:
+def when_done[T](outcome: Awaitable[T], then: Callable[[asyncio.Future[T]], None]) -> None:
     """Call `then` with the future once it is done; immediately if it is done already.
 
     The immediate call matters, because a refusal must take effect before the next frame is handled.

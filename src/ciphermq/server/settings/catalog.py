@@ -178,7 +178,7 @@ class EncryptionSection(Section):
         try:
             # Remove white space, because mail programs and `base64` wrap long lines.
             key = base64.b64decode("".join(text.split()), validate=True)
-        except (binascii.Error, ValueError):
+        except binascii.Error, ValueError:
             raise ConfigError(
                 "encryption.aes_key is not base64; allowed: 32 bytes in base64, as `openssl rand "
                 "-base64 32` makes them"

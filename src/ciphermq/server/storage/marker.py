@@ -96,7 +96,7 @@ def read_marker(path: Path) -> Marker | None:
     """
     try:
         return msgspec.json.decode(path.read_bytes(), type=Marker)
-    except (FileNotFoundError, NotADirectoryError, PermissionError):
+    except FileNotFoundError, NotADirectoryError, PermissionError:
         return None
     except (OSError, *UNDECODABLE) as error:
         raise JournalDamaged(f"the marker can't be read ({error})") from error

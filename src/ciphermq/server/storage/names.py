@@ -55,7 +55,7 @@ def read_names(path: Path) -> NameList | None:
     """
     try:
         return msgspec.json.decode(path.read_bytes(), type=NameList)
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return None
     except (OSError, *UNDECODABLE) as error:
         _log.warning(

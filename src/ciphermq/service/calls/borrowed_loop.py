@@ -8,13 +8,11 @@ import asyncio
 from collections.abc import Callable, Coroutine
 from concurrent.futures import Future
 from contextlib import suppress
-from typing import Any, TypeVar
+from typing import Any
 
 from ciphermq._common.process import threads
 from ciphermq.client.sync.loop import Loop
 from ciphermq.errors import UsageError
-
-T = TypeVar("T")
 
 
 class BorrowedLoop(Loop):
@@ -44,7 +42,7 @@ class BorrowedLoop(Loop):
         if self.returned:
             raise UsageError("the service has ended")
 
-    def start(self, work: Coroutine[Any, Any, T]) -> Future[T]:
+    def start[T](self, work: Coroutine[Any, Any, T]) -> Future[T]:
         try:
             self.check()
             return asyncio.run_coroutine_threadsafe(work, self.loop)
@@ -52,7 +50,7 @@ class BorrowedLoop(Loop):
             work.close()
             raise
 
-    def run(self, work: Coroutine[Any, Any, T]) -> T:
+    def run[T](self, work: Coroutine[Any, Any, T]) -> T:
         # We wait on a `threads.Event` instead of the future, because the deterministic simulation
         # in our tests can replace that kind of wait.
         future, done = self.start(work), threads.Event()

@@ -62,7 +62,7 @@ class DeadLetterCheck:
         except TimeoutError:
             self._resume_at = clock.source.monotonic() + _COOL_DOWN
             return None
-        except (CipherMQError, concurrent.futures.CancelledError):
+        except CipherMQError, concurrent.futures.CancelledError:
             return None
         return settlements.DISCARD if is_surplus else None
 

@@ -279,7 +279,7 @@ def _without(saved: Any, present: Any, depth: int = _DEPTH) -> Any:
 
 def _begins_with(present: Any, saved: Any) -> bool:
     """Return whether the first items of `present` are the very objects in `saved`."""
-    return len(saved) <= len(present) and all(map(is_, saved, present))
+    return len(saved) <= len(present) and all(map(is_, saved, present, strict=False))
 
 
 def _items_without(saved: Any, present: Any) -> Iterator[object]:

@@ -9,18 +9,16 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 from ciphermq._common.process.process_mark import PerProcess
 from ciphermq.client.sqlite.store import SqliteStore
-
-S = TypeVar("S", bound=SqliteStore)
 
 _MOST_IDLE: Final = 4
 """How many idle connections are kept. That is enough for the default `concurrency`."""
 
 
-class IdleStores(Generic[S]):
+class IdleStores[S: SqliteStore]:
     """Lends connections of one kind to one thread at a time. Outside `keeping`, each connection is
     closed after its use.
     """
@@ -67,7 +65,7 @@ class IdleStores(Generic[S]):
                 store.close()
 
 
-class _State(Generic[S]):
+class _State[S: SqliteStore]:
     """The idle connections of one process, and the number of open `keeping` blocks."""
 
     def __init__(self) -> None:

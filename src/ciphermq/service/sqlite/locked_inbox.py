@@ -5,7 +5,6 @@ from __future__ import annotations
 import sqlite3
 import threading
 from collections.abc import Callable, Sequence
-from typing import TypeVar
 
 from ciphermq.client.inbox.sqlite_inbox import Inbox
 from ciphermq.client.receiving.acks import AckFlusher, BatchAcks
@@ -13,8 +12,6 @@ from ciphermq.client.receiving.messages import Batch, Message
 from ciphermq.client.receiving.runs import UnsealedBatch
 from ciphermq.client.receiving.seen_numbers import SeenStreams, Sighting
 from ciphermq.protocol.bitmap import Bitmap
-
-T = TypeVar("T")
 
 
 class LockedInbox(Inbox):
@@ -47,7 +44,7 @@ class LockedInbox(Inbox):
         with self._connection_lock:
             super().finish(done, sightings)
 
-    def review(
+    def review[T](
         self, queue: str, sightings: Sequence[Sighting], change: Callable[[SeenStreams], T]
     ) -> T:
         with self._connection_lock:

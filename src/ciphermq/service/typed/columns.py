@@ -55,7 +55,7 @@ def is_ordinary(value: object, *, with_records: bool = True) -> bool:
                 if cls not in _CONTAINERS and is_unwanted(cls):
                     return False
                 waiting += map(budget.take, _inner_columns(cls, _of_class(cls, column, classes)))
-    except (_GiveUp, AttributeError):  # a field with `init=False` may be unset
+    except _GiveUp, AttributeError:  # a field with `init=False` may be unset
         return False
     return True
 
@@ -91,14 +91,14 @@ def _compare_directly(cls: Any, one: list[Any], other: list[Any]) -> bool | None
     if cls in SCALARS:
         return one == other
     if issubclass(cls, Enum):
-        return all(map(is_, one, other))
+        return all(map(is_, one, other, strict=False))
     shape = class_shape(cls)
     if shape.is_pydantic_class and any(
         map(getattr, chain(one, other), repeat("__pydantic_extra__"), repeat(None))
     ):
         return False
     if (get := shape.scalar_fields) is not None:
-        return all(map(eq, map(get, one), map(get, other)))
+        return all(map(eq, map(get, one), map(get, other), strict=False))
     return None
 
 

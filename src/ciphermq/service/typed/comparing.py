@@ -185,7 +185,7 @@ class Comparison:
     def _first(
         self, sent: Iterable[Any], got: Iterable[Any], shapes: Iterable[TypeShape]
     ) -> Misfit | None:
-        return next(filter(None, map(self.of, sent, got, shapes)), None)
+        return next(filter(None, map(self.of, sent, got, shapes, strict=False)), None)
 
     def _of_converted(self, sent: Any, got: Any, shape: TypeShape) -> Misfit | None:
         found = _other_class(sent, got)

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterable, Mapping
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 import msgspec
 
-Parts: TypeAlias = dict[str, bytes] | list[bytes] | None
-Path: TypeAlias = tuple[str | int, ...]
+type Parts = dict[str, bytes] | list[bytes] | None
+type Path = tuple[str | int, ...]
 
 _SHALLOW: Final = msgspec.json.Decoder(dict[str, msgspec.Raw] | list[msgspec.Raw])
 
@@ -44,7 +44,7 @@ def find(parts: Parts, paths: Iterable[Path]) -> bytes | None:
     for first, *rest in paths:
         try:
             part: bytes = parts[first]  # type: ignore[index]
-        except (LookupError, TypeError):
+        except LookupError, TypeError:
             continue
         if (found := find(split(part), [tuple(rest)]) if rest else part) is not None:
             return found

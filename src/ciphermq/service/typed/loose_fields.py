@@ -98,7 +98,7 @@ class LooseComparison(Comparison):
             data = write_part(sent)
             without_hooks = part_reader(self._path[-1][0], shape, is_lax=True)(data)
             is_whole = set(_keys(json.loads(data))) <= set(_keys(json.loads(write_part(got))))
-        except (Misfit, TypeError):
+        except Misfit, TypeError:
             return False
         return is_whole and difference(without_hooks, got, shape, write_part) is None
 

@@ -18,7 +18,7 @@ from collections.abc import Callable, Sized
 from contextlib import suppress
 from functools import cache, lru_cache
 from types import GenericAlias
-from typing import Annotated, Any, TypeAlias
+from typing import Annotated, Any
 
 import msgspec
 
@@ -27,7 +27,7 @@ from ciphermq.service.typed.misfits import Misfit, misfit_of
 from ciphermq.service.typed.shapes import BINARY, Kind, TypeShape, shape_of
 from ciphermq.service.typed.unions import UNREAD, Choices, UnionMembers
 
-_Read: TypeAlias = Callable[[bytes, Choices], Any]
+type _Read = Callable[[bytes, Choices], Any]
 
 
 def reader_for(shape: TypeShape) -> Callable[[bytes], Any]:
@@ -235,7 +235,7 @@ def _msgspec_decoder(shape: TypeShape) -> Callable[[bytes], Any] | None:
         # decoder would not raise for an unknown class until it reads a message.
         msgspec.json.schema(annotation)
         return msgspec.json.Decoder(annotation).decode
-    except (TypeError, ValueError, NameError, RuntimeError):
+    except TypeError, ValueError, NameError, RuntimeError:
         return None
 
 

@@ -189,7 +189,7 @@ def _shape(annotation: Any, named: list[TypeShape]) -> TypeShape:
         named.append(shape)
     try:
         shape.kind, inner = _take_apart(shape, origin, typing.get_args(annotation))
-    except (NameError, AttributeError, SyntaxError, TypeError):
+    except NameError, AttributeError, SyntaxError, TypeError:
         return shape
     shape.parts = [_shape(each, named) for each in inner]
     return shape

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from datetime import UTC, datetime
-from typing import Literal, TypeVar
+from typing import Literal
 
 from ciphermq._common import clock, patterns
 from ciphermq.client.outbox.job_cancellation import CANCELLED_BY_SERVICE
@@ -26,8 +26,6 @@ from ciphermq.service.handlers import HandlerDefinition
 from ciphermq.testing.inline import marks
 from ciphermq.testing.inline.marks import CommitStatus, SendMark
 from ciphermq.testing.inline.sent import SentMessage
-
-W = TypeVar("W", bound="RecordedWrite")
 
 
 class QueuedCopy:
@@ -187,7 +185,7 @@ class InlineQueues:
         return send.sent.id
 
 
-def not_rolled_back(writes: list[W]) -> list[W]:
+def not_rolled_back[W: "RecordedWrite"](writes: list[W]) -> list[W]:
     """Return the writes whose transactions have not been rolled back, after asking their
     databases.
     """

@@ -185,7 +185,7 @@ class SqliteMark(SendMark):
     def _in_transaction(self) -> bool:
         try:
             return bool(self.connection.in_transaction)
-        except (sqlite3.ProgrammingError, ValueError):  # it is closed
+        except sqlite3.ProgrammingError, ValueError:  # it is closed
             return False
 
     def _is_in(self, connection: Any) -> bool:

@@ -184,7 +184,7 @@ def list_rotated(path: Path) -> list[tuple[Path, os.stat_result]]:
     """Return the rotated files of `path`, oldest first."""
     try:
         return rotated_files(path)
-    except (FileNotFoundError, PermissionError):  # a user may be allowed to read only the file
+    except FileNotFoundError, PermissionError:  # a user may be allowed to read only the file
         return []
 
 

@@ -18,7 +18,6 @@ wait for a disk before it can answer.
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Generic, TypeVar
 
 from ciphermq.errors import RemoteProtocolError
 from ciphermq.protocol.cmq2.codec import Buffer
@@ -26,10 +25,8 @@ from ciphermq.protocol.cmq2.machine import new_scratch
 from ciphermq.v1.protocol import codec
 from ciphermq.v1.protocol.messages import Command, InvalidCommand, Reply
 
-Heard = TypeVar("Heard")
 
-
-class V1Machine(Generic[Heard]):
+class V1Machine[Heard]:
     """Splits a stream into lines; `V1ServerMachine` and `V1ClientMachine` decode them."""
 
     def __init__(

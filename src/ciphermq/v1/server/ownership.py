@@ -44,7 +44,7 @@ def reaches(context: ServerContext, header: Header, receiver: str) -> bool:
     """Return whether the message goes into a queue that `receiver` may consume."""
     try:
         require_route(context, header, receiver)
-    except (NotFound, Unroutable):
+    except NotFound, Unroutable:
         return False
     return True
 

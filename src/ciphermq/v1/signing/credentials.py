@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from pathlib import Path
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 from cryptography import x509
 from cryptography.hazmat.primitives import serialization
@@ -40,13 +40,12 @@ from ciphermq.errors import (
 from ciphermq.protocol.signedrecord import SignedRecord, SignedRecordKind
 from ciphermq.v1.client_settings import ClientFile
 from ciphermq.v1.signing import records
-from ciphermq.v1.signing.records import BodyT, KeyBody
+from ciphermq.v1.signing.records import KeyBody, SessionBody
 
 _MAX_VERIFIED: Final = 1024
 """How many verified signatures are cached."""
 _DER: Final = serialization.Encoding.DER
 
-T = TypeVar("T")
 
 _log = get_logger("client")
 
@@ -90,7 +89,7 @@ class V1Credentials:
             raise CertificateError(f"{self._tls.client_cert_path} can't sign: {error}") from error
         return signer
 
-    def verify(
+    def verify[BodyT: (KeyBody, SessionBody)](
         self, kind: SignedRecordKind[BodyT], signed: SignedRecord[BodyT], at_ms: int
     ) -> SignerInfo:
         """Verify a record whose certificate must have been valid at `at_ms`. Raises `BatchError`.
@@ -169,7 +168,7 @@ class V1Credentials:
         return verifier
 
 
-class _Reloaded(Generic[T]):
+class _Reloaded[T]:
     """A value that is loaded from files, and loaded again when one of them has changed."""
 
     def __init__(self, load: Callable[[T | None], T], *paths: Path) -> None:

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import base64
 import re
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 from ciphermq.crypto.keystore.interface import Signer
 from ciphermq.errors import CertificateError, KeyRecordMalformed
@@ -48,16 +48,15 @@ class SessionBody(NamedTuple):
     sealed_key: bytes
 
 
-BodyT = TypeVar("BodyT", KeyBody, SessionBody)
-
-
 def encode_body(body: KeyBody | SessionBody) -> bytes:
     """Return the bytes of a record's body."""
     words = (_base64(each) if isinstance(each, bytes) else str(each) for each in body)
     return " ".join(words).encode()
 
 
-def sign(kind: SignedRecordKind[BodyT], body: BodyT, signer: Signer) -> str:
+def sign[BodyT: (KeyBody, SessionBody)](
+    kind: SignedRecordKind[BodyT], body: BodyT, signer: Signer
+) -> str:
     """Return the record of `body` in base64. Raises `CertificateError` if it would be too large."""
     data = encode_body(body)
     record = kind.build(data, signer.chain, signer.sign(kind.signed_bytes(data)))
@@ -68,7 +67,9 @@ def sign(kind: SignedRecordKind[BodyT], body: BodyT, signer: Signer) -> str:
     return _base64(record)
 
 
-def parse(kind: SignedRecordKind[BodyT], text: str) -> SignedRecord[BodyT]:
+def parse[BodyT: (KeyBody, SessionBody)](
+    kind: SignedRecordKind[BodyT], text: str
+) -> SignedRecord[BodyT]:
     """Decode a record from base64, without verifying it. Raises `KeyRecordMalformed`."""
     return kind.parse(_bytes(text))
 

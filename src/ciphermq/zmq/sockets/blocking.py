@@ -20,7 +20,7 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable, Sequence
-from typing import Any, Final, Self, TypeVar
+from typing import Any, Final, Self
 
 import zmq
 from ciphermq._common import limits
@@ -50,10 +50,8 @@ The interval is short, because that thread may be waiting for the answer to a me
 been sent yet.
 """
 
-_T = TypeVar("_T")
 
-
-def take_first(inbox: deque[_T], found: list[_T]) -> bool:
+def take_first[T](inbox: deque[T], found: list[T]) -> bool:
     """Move one message from `inbox` to `found`, and return whether there was one. Other threads may
     take messages at the same time, without the lock.
     """

@@ -137,7 +137,7 @@ def _answers(ip: str, port: str) -> bool:
         with socket.create_connection((ip, int(port)), _PROBE_TIMEOUT) as probe:
             probe.sendall(_SIGNATURE)
             return probe.recv(1) == _SIGNATURE[:1]
-    except (OSError, ValueError, OverflowError):
+    except OSError, ValueError, OverflowError:
         return False
 
 

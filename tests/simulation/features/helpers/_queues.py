@@ -5,15 +5,13 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
-from typing import Any, TypeVar
+from typing import Any
 
 import ciphermq
 from ciphermq.errors import NotFound, TransportError, Unavailable
 from ciphermq.protocol import bitmap
 from simulation.applications import Application
 from simulation.world import World
-
-_Result = TypeVar("_Result")
 
 
 def as_receiver(world: World) -> AbstractAsyncContextManager[ciphermq.Client]:
@@ -34,12 +32,12 @@ def is_first_receiver(world: World, application: Application) -> bool:
     return application.name in world.plan.receivers[:1]
 
 
-async def until_answered(call: Callable[[], Awaitable[_Result]]) -> _Result:
+async def until_answered[Result](call: Callable[[], Awaitable[Result]]) -> Result:
     """Repeat a request until the broker has answered it."""
     while True:
         try:
             return await call()
-        except (TransportError, Unavailable):
+        except TransportError, Unavailable:
             await asyncio.sleep(0.1)
 
 

@@ -81,7 +81,7 @@ class KeyChanges(Feature):
                 await client.rotate_key()
                 if name == OWNER and self.choices.random() < 0.5:
                     await client.groups.renew(GROUP)
-        except (CipherMQError, TimeoutError):
+        except CipherMQError, TimeoutError:
             return False
         self.world.happened("made a new key by command", name)
         return True

@@ -377,7 +377,7 @@ class Replica(Application):
                 raise ciphermq.Requeue("an outage")
             if luck < 0.2 or job.number in self._feature.poison:
                 raise HandlerBug
-        except (Exception, asyncio.CancelledError):
+        except Exception, asyncio.CancelledError:
             self._note_end(call, text, "failed")
             raise
         self._note_end(call, text, "returned")

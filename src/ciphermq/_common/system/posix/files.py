@@ -68,7 +68,7 @@ def allow_open_files(wanted: int) -> int:
     while wanted > soft:
         try:
             resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
-        except (ValueError, OSError):
+        except ValueError, OSError:
             wanted //= 2
         else:
             return wanted

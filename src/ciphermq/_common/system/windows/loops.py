@@ -8,11 +8,8 @@ import socket
 import sys
 import threading
 from collections.abc import Callable
-from typing import TypeVarTuple
 
 assert sys.platform == "win32"  # noqa: S101
-
-Ts = TypeVarTuple("Ts")
 
 
 class _HandlingSignals(asyncio.BaseEventLoop):
@@ -20,7 +17,9 @@ class _HandlingSignals(asyncio.BaseEventLoop):
         self._handled: set[int] = set()
         super().__init__()
 
-    def add_signal_handler(self, sig: int, callback: Callable[[*Ts], object], *args: *Ts) -> None:
+    def add_signal_handler[*Ts](
+        self, sig: int, callback: Callable[[*Ts], object], *args: *Ts
+    ) -> None:
         signal.signal(sig, lambda *_: self.call_soon_threadsafe(callback, *args))
         self._handled.add(sig)
 

@@ -14,13 +14,12 @@ import time
 from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final
 
 from ciphermq._common.system.windows import api
 
 assert sys.platform == "win32"  # noqa: S101
 
-T = TypeVar("T")
 
 _PAUSES: Final = (0.001, 0.005, 0.02, 0.05, 0.1, 0.25, 0.5, 1.0)
 """The seconds between attempts to use a file that another program holds."""
@@ -39,7 +38,7 @@ leave room for a name of 12.
 """
 
 
-def when_released(attempt: Callable[[], T], errors: Collection[int] = NAME_HELD) -> T:
+def when_released[T](attempt: Callable[[], T], errors: Collection[int] = NAME_HELD) -> T:
     """Return the result of `attempt`. Repeat it for two seconds while it fails with `errors`."""
     for pause in _PAUSES:
         try:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import math
 from contextlib import suppress
-from typing import Final, TypeVar
+from typing import Final
 
 from ciphermq._common.clock import now_ms
 from ciphermq._common.telemetry import get_logger
@@ -21,8 +21,6 @@ from ciphermq.client.sending.sealing import Route
 from ciphermq.errors import CipherMQError
 from ciphermq.protocol import ids
 from ciphermq.protocol.cmq2 import frames
-
-T = TypeVar("T")
 
 WATCHED_SILENCE: Final = 600.0  # limit
 """After how long without a receipt the relay of an Outbox without explicit `receipts` warns of a
@@ -179,7 +177,7 @@ class ReceiptWatch:
         route = self._tables.routes.get(number)
         return [] if route is None else list(route.to)
 
-    async def _read(self, operation: Operation[T]) -> T:
+    async def _read[T](self, operation: Operation[T]) -> T:
         return await self._parts.in_thread(self._tables.database.read, operation)
 
     async def _write(self, operation: Operation[None]) -> None:

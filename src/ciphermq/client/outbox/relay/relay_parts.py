@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import NamedTuple, ParamSpec, Protocol, TypeVar
+from typing import NamedTuple, Protocol
 
 from ciphermq._common.telemetry import OutageLog
 from ciphermq.client.outbox.relay.relay_operations import OutboxTables
@@ -12,14 +12,13 @@ from ciphermq.client.outbox.resending import Receipts
 from ciphermq.client.sending.publisher import OrderedPublisher
 from ciphermq.client.sending.sealing import Sealer
 
-P = ParamSpec("P")
-T = TypeVar("T")
-
 
 class InThread(Protocol):
     """Calls a function in the thread of the relay's database."""
 
-    async def __call__(self, call: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T: ...
+    async def __call__[**P, T](
+        self, call: Callable[P, T], *args: P.args, **kwargs: P.kwargs
+    ) -> T: ...
 
 
 class RelayParts(NamedTuple):

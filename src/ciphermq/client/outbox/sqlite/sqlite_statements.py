@@ -9,7 +9,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable, Iterator
 from functools import lru_cache, partial
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 from ciphermq.client.database.index_hints import without_hints
 from ciphermq.client.database.operations import (
@@ -29,8 +29,6 @@ from ciphermq.client.database.operations import (
 from ciphermq.client.outbox import row_locks
 from ciphermq.client.sqlite.store import SqliteStore
 
-T = TypeVar("T")
-
 _CAST: Final = re.compile(r"::\w+")
 _ANY: Final = re.compile(r"= ANY \(\$(\d+)::\w+\[\]\)")
 _UNNEST: Final = re.compile(r"unnest\([^)]+\) AS \w+ \(([^)]+)\)")
@@ -48,7 +46,7 @@ class Translation(NamedTuple):
     """For each ``?`` in the text, the index of its value among the original statement's values."""
 
 
-def perform_on(store: SqliteStore, operation: Operation[T]) -> T:
+def perform_on[T](store: SqliteStore, operation: Operation[T]) -> T:
     """Run each statement of `operation` on a SQLite database, and return the operation's result."""
     return perform(operation, partial(_execute, store))
 

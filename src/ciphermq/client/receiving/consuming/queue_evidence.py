@@ -202,7 +202,7 @@ async def _list(connection: BrokerConnection, what: str, queue: str) -> list[dic
     try:
         async with asyncio.timeout(_TIMEOUT):
             rows = await connection.request(frames.List, what=what, prefix=queue, exact=True)
-    except (CipherMQError, TimeoutError):
+    except CipherMQError, TimeoutError:
         return []
     return [row for row in rows if isinstance(row, dict)] if isinstance(rows, list) else []
 

@@ -11,7 +11,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable
 from dataclasses import dataclass
-from typing import Final, NamedTuple, TypeAlias
+from typing import Final, NamedTuple
 
 from ciphermq._common import patterns
 from ciphermq.client.payloads.headers import manifest_in
@@ -21,13 +21,13 @@ from ciphermq.protocol.bitmap import Bitmap
 from ciphermq.protocol.body import Messages
 from ciphermq.protocol.envelope import Header
 
-Routes: TypeAlias = str | Iterable[str | tuple[str, str]]
+type Routes = str | Iterable[str | tuple[str, str]]
 """Accepted routes. Each is ``"QUEUE"``, ``"queue:QUEUE"``, ``"exchange:NAME"``,
 ``"exchange:NAME:KEY"`` or ``(NAME, KEY)``. In a name, ``*`` stands for any characters; a key is a
 topic pattern.
 """
 
-Senders: TypeAlias = str | Iterable[str]
+type Senders = str | Iterable[str]
 """Accepted senders. Each is a client, a group whose members count, or a pattern with ``*``."""
 
 _ANY_KEY: Final = "#"

@@ -155,7 +155,7 @@ class Unsealer:
         """
         try:
             opened = await self._open_with_retries(delivery.with_chunk(sealed), queue, None)
-        except (BatchFromTheFuture, BatchExpired):
+        except BatchFromTheFuture, BatchExpired:
             self._check_clock(delivery)
             raise
         if isinstance(opened, Postponed):
@@ -233,11 +233,11 @@ class Unsealer:
         """Open the batch; try once more after comparing the clocks, or after fetching a CRL."""
         try:
             return await self._open(delivery, queue, acceptance)
-        except (BatchFromTheFuture, BatchExpired):
+        except BatchFromTheFuture, BatchExpired:
             # Open the batch again even without a new reading. This machine's clock may be corrected
             # during the wait, and `_check_clock` would then blame the batch for the earlier error.
             await self._context.connection.compare_clocks(self._context.timeouts.request)
-        except (RevocationListStale, ClockWrong):
+        except RevocationListStale, ClockWrong:
             try:
                 newer = await self._context.crls.fetch()
             except CipherMQError:
@@ -268,7 +268,7 @@ class Unsealer:
                 if await self._replacement.has_happened():
                     return Postponed(counted=False)
                 newest = await KeyCache(self._context).record(identity.name)
-            except (TransportError, Unavailable, InternalError):
+            except TransportError, Unavailable, InternalError:
                 return Postponed(counted=False)
             except CipherMQError:
                 raise missing from None

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import ssl
 from collections.abc import Mapping, Sequence
-from typing import Final, TypeVar
+from typing import Final
 from urllib.parse import quote
 
 import httpx
@@ -16,9 +16,6 @@ from ciphermq._common.limits import MIB
 from ciphermq.crypto.pki.tls import client_context
 from ciphermq.errors import ClusterError, ConfigError
 from ciphermq.server.settings.engine import EngineSection
-
-T = TypeVar("T")
-S = TypeVar("S", bound=msgspec.Struct)
 
 _CONNECT_TIMEOUT: Final = 5.0
 _TIMEOUT: Final = 30.0
@@ -46,7 +43,7 @@ class ManagementApi:
         self._auth = httpx.BasicAuth(user, password)
         self._tls = tls
 
-    async def read(self, resource: str, kind: type[T], columns: Sequence[str] = ()) -> list[T]:
+    async def read[T](self, resource: str, kind: type[T], columns: Sequence[str] = ()) -> list[T]:
         """Return the virtual host's `resource`, such as "policies".
 
         The nodes are tried in turn. If none answers, `ClusterError` is raised with each node's
@@ -55,7 +52,7 @@ class ManagementApi:
         query = {"columns": ",".join(columns)} if columns else {}
         return await self._read(resource, kind, query, of_vhost=True)
 
-    async def read_without_statistics(
+    async def read_without_statistics[S: msgspec.Struct](
         self, resource: str, kind: type[S], *, of_vhost: bool = True
     ) -> list[S]:
         """Like `read`, but ask only for the fields of `kind`, which must not be statistics.
@@ -66,7 +63,7 @@ class ManagementApi:
         query = {"columns": ",".join(kind.__struct_fields__), "disable_stats": "true"}
         return await self._read(resource, kind, query, of_vhost=of_vhost)
 
-    async def _read(
+    async def _read[T](
         self, resource: str, kind: type[T], query: Mapping[str, str], *, of_vhost: bool
     ) -> list[T]:
         path = f"{resource}/{quote(self.vhost, safe='')}" if of_vhost else resource
@@ -109,9 +106,9 @@ class ManagementApi:
                     body += chunk
                     if len(body) > _MAX_ANSWER:
                         raise ClusterError(f"the answer has more than {_MAX_ANSWER // MIB} MiB")
-        except (TimeoutError, httpx.TimeoutException):
+        except TimeoutError, httpx.TimeoutException:
             raise ClusterError("no answer in time") from None
-        except (httpx.RemoteProtocolError, httpx.ReadError, httpx.WriteError):
+        except httpx.RemoteProtocolError, httpx.ReadError, httpx.WriteError:
             raise ClusterError(
                 "no answer in HTTP; this may be the port for AMQP. The management API's is usually "
                 "15672 with http://, and 15671 with https://"

@@ -22,11 +22,9 @@ import asyncio
 from collections import deque
 from collections.abc import Iterator, Mapping
 from itertools import chain
-from typing import Final, Generic, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 from aiormq import Channel
-
-T = TypeVar("T")
 
 _MAX_KNOWN: Final = 10_000
 _NOTHING: Final[Mapping[str, str]] = {}
@@ -110,7 +108,7 @@ class SendingOrder:
         self._wake()
 
 
-class _Held(NamedTuple, Generic[T]):
+class _Held[T](NamedTuple):
     """A batch that is held back until its sender's previous batch has arrived."""
 
     batch: T
@@ -120,7 +118,7 @@ class _Held(NamedTuple, Generic[T]):
     published_ms: int
 
 
-class ArrivalOrder(Generic[T]):
+class ArrivalOrder[T]:
     """Reorders the batches from one channel, so that each follows its sender's previous batch."""
 
     def __init__(self, before: Mapping[str, str] = _NOTHING) -> None:

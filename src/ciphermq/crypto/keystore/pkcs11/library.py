@@ -175,7 +175,7 @@ def _own_instance(path: str) -> Any | None:
                 file.write(Path(path).read_bytes())
             _copies[key] = copy
         return _pkcs11.lib(f"/proc/self/fd/{_copies[key]}")
-    except (OSError, exceptions.PKCS11Error):
+    except OSError, exceptions.PKCS11Error:
         return None
 
 

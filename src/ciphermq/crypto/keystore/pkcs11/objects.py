@@ -76,7 +76,7 @@ def of_certificates(certificates: Iterable[Any]) -> PublicKey | None:
     for each in certificates:
         try:
             key = x509.load_der_x509_certificate(get(each, Attribute.VALUE, b"")).public_key()
-        except (ValueError, UnsupportedAlgorithm, x509.InvalidVersion):
+        except ValueError, UnsupportedAlgorithm, x509.InvalidVersion:
             continue
         if isinstance(key, PublicKey) and key not in found:
             found.append(key)
@@ -87,7 +87,7 @@ def of_private_object(key: Any) -> PublicKey | None:
     """Return the public key that the private key object `key` contains, or None if it has none."""
     try:
         told = load_der_public_key(get(key, PUBLIC_KEY_INFO, b""))
-    except (ValueError, UnsupportedAlgorithm):
+    except ValueError, UnsupportedAlgorithm:
         pass
     else:
         return told if isinstance(told, PublicKey) else None
@@ -98,7 +98,7 @@ def of_private_object(key: Any) -> PublicKey | None:
         if exponent and modulus:
             return _rsa(exponent, modulus)
         return _ec(get(key, Attribute.EC_POINT, b""), CURVES[get(key, Attribute.EC_PARAMS, b"")])
-    except (ValueError, KeyError):
+    except ValueError, KeyError:
         return None
 
 
@@ -152,5 +152,5 @@ def get(thing: Any, attribute: Attribute, otherwise: Any) -> Any:
     """Return an attribute of a token's object, or `otherwise` if the device does not reveal it."""
     try:
         return thing[attribute]
-    except (AttributeTypeInvalid, AttributeSensitive):
+    except AttributeTypeInvalid, AttributeSensitive:
         return otherwise

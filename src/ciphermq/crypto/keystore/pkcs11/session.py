@@ -16,7 +16,7 @@ import queue
 import threading
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final
 
 import msgspec
 
@@ -45,10 +45,7 @@ RSA-4096 operation takes seconds on a smart card.
 """
 
 
-T = TypeVar("T")
-
-
-class _Job(Generic[T]):
+class _Job[T]:
     """A function to run in the module's thread, and its result."""
 
     def __init__(self, work: Callable[[ModuleThread], T]) -> None:
@@ -101,7 +98,7 @@ class ModuleThread:
         uwsgi.forget_waiting_threads_at_fork()
         threading.Thread(target=self._work, name=f"ciphermq token {path}", daemon=True).start()
 
-    def do(self, work: Callable[[ModuleThread], T], *, timeout: float = TOKEN_TIMEOUT) -> T:
+    def do[T](self, work: Callable[[ModuleThread], T], *, timeout: float = TOKEN_TIMEOUT) -> T:
         """Run `work` in the module's thread, and return its result or raise its error.
 
         Raises `TokenAway` if no result arrives within `timeout` seconds. The time spent waiting for
@@ -319,7 +316,7 @@ class TokenSession:
         try:
             with self.calling("find"):
                 list(self._session.get_objects({Attribute.CLASS: ObjectClass.PRIVATE_KEY}))
-        except (Stale, TokenError):
+        except Stale, TokenError:
             return False
         # Some modules still list the objects of an unplugged token. So also ask the slot whether
         # the token is there.

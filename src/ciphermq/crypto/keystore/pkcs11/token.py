@@ -21,7 +21,7 @@ from __future__ import annotations
 import secrets
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext, suppress
-from typing import Final, TypeVar
+from typing import Final
 
 from ciphermq._common.local_variables import holds_secrets
 from ciphermq.crypto.keystore.guarded import Guarded
@@ -52,8 +52,6 @@ from ciphermq.errors import (
 TOKEN_KEY_TIMEOUT: Final = 600.0
 """The timeout for generating a key on a token. An RSA key takes minutes on a smart card."""
 
-
-T = TypeVar("T")
 
 _refused: Guarded[tuple[TokenAddress, Pin], str] = Guarded[
     tuple[TokenAddress, Pin], str
@@ -277,7 +275,7 @@ class Token:
 
     # --- sessions -------------------------------------------------------------------------------
 
-    def _do(self, work: Callable[[TokenSession], T]) -> T:
+    def _do[T](self, work: Callable[[TokenSession], T]) -> T:
         """Run `work`, which leaves the token as it is, and so may be repeated."""
 
         def job(owner: ModuleThread) -> T:
@@ -294,7 +292,7 @@ class Token:
 
         return thread_of(self.address.module).do(job, timeout=self._timeout)
 
-    def _change(self, work: Callable[[TokenSession], T], timeout: float) -> T:
+    def _change[T](self, work: Callable[[TokenSession], T], timeout: float) -> T:
         """Run `work` once, on the token's current keys. A refusal raises `TokenError`."""
 
         def job(owner: ModuleThread) -> T:

@@ -196,7 +196,7 @@ class Checkpointer:
     async def _run(self) -> None:
         try:
             await self._make()
-        except (JournalError, Refused):
+        except JournalError, Refused:
             pass  # the journal has failed, and reports that itself
         except OSError as error:
             self.since = self._last_lsn()

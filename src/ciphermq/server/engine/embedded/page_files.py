@@ -17,7 +17,7 @@ from collections import Counter, OrderedDict
 from collections.abc import Callable, Iterable
 from concurrent.futures import Executor, Future
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final
 from zlib import crc32
 
 from ciphermq._common.process import threads
@@ -43,7 +43,6 @@ _CHECKERS: Final = 2
 starts.
 """
 
-T = TypeVar("T")
 _log = get_logger("engine")
 
 
@@ -119,7 +118,7 @@ class PageFiles:
         """From now on, write pages in a separate thread, and not in the caller's."""
         self._executor = threads.standard_pool(1, "ciphermq-pages")
 
-    def submit(self, work: Callable[[], T]) -> Future[T]:
+    def submit[T](self, work: Callable[[], T]) -> Future[T]:
         """Run `work` in the writing thread, after all pages so far have been written."""
         if self._executor is None:
             raise Unavailable("the broker is stopping, or has not started")
