@@ -16,8 +16,8 @@ from cli_reference import command_page
 from limit_reference import limits_page
 
 from ciphermq import errors
-from ciphermq._common.http.metrics import Family, full_name
 from ciphermq.client.outbox.relay import monitoring as outbox_metrics
+from ciphermq.http.metrics import Family, full_name
 from ciphermq.proxy import config, ctl, model
 from ciphermq.proxy import main as proxy_main
 from ciphermq.proxy.control.commands import RULES

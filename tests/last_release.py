@@ -19,6 +19,8 @@ from pathlib import Path
 from support.released import RELEASES, TODAY, environment
 
 TESTS = Path(__file__).parent
+MOVED = {"ciphermq.client.identity": "ciphermq.identity", "ciphermq._common.http": "ciphermq.http"}
+"""Internal packages that the release's tests import, with today's names. A release empties this."""
 
 
 def assemble(commit: str, tree: Path) -> None:
@@ -32,6 +34,11 @@ def assemble(commit: str, tree: Path) -> None:
     # The shared helpers and fixtures use internal names, which only today's copies follow.
     shutil.copytree(TESTS / "support", tree / "tests/support", dirs_exist_ok=True)
     shutil.copy(TESTS / "conftest.py", tree / "tests")
+    for test in (tree / "tests").rglob("*.py"):
+        text = test.read_text()
+        for old, new in MOVED.items():
+            text = text.replace(f"from {old}", f"from {new}")
+        test.write_text(text)
 
 
 def main(*words: str) -> int:

@@ -54,7 +54,7 @@ FRAMEWORKS = (
 
 POSTGRES = (14, 18)  # as docs/services/postgresql.md says; Django refuses older ones
 DATABASE_TESTS = (
-    "tests/client/database",
+    "tests/database",
     "tests/client/inbox/test_postgres_inbox.py",
     "tests/django",
     "tests/server/catalog",
@@ -77,7 +77,7 @@ SHORT = (
     "tests/service/typed/test_service_payloads.py",
     "tests/service/orm/test_service_alembic.py::test_autogenerate_leaves_our_tables_in_another_schema",
     "tests/service/runner/test_service_error_tracker.py::test_no_integration_uploads_a_payload[plain]",
-    "tests/client/database/test_database_drivers.py",
+    "tests/database/test_database_drivers.py",
     "tests/django/test_django_inline.py::test_a_projects_tests_pass[sqlite-runner.Own-2-spawn]",
     "tests/project/test_private_names.py",
     "tests/project/test_versions.py",

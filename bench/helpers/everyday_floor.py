@@ -24,10 +24,10 @@ from bench.helpers import pairs
 from bench.helpers.everyday_clients import Note, SendingClient
 from ciphermq._common import system
 from ciphermq._common.clock import now_ms
-from ciphermq.client.identity.identity import Identity
 from ciphermq.crypto.sealing.open import verify_batch
 from ciphermq.crypto.sealing.seal import BatchSealer, ReceiverKey
 from ciphermq.deployment import Deployment
+from ciphermq.identity.identity import Identity
 from ciphermq.protocol import ids
 from ciphermq.protocol.body import Body
 

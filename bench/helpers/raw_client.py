@@ -7,9 +7,9 @@ import os
 from collections.abc import Iterable
 from typing import Any
 
-from ciphermq.client.identity.identity import Identity
 from ciphermq.crypto.sealing.seal import ReceiverKey, seal
 from ciphermq.errors import CipherMQError, Unfinished
+from ciphermq.identity.identity import Identity
 from ciphermq.protocol import ids
 from ciphermq.protocol.body import Body
 from ciphermq.protocol.cmq2.frames import (

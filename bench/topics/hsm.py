@@ -21,7 +21,6 @@ import ciphermq
 from bench.helpers import machine, markdown
 from bench.helpers.payload_sizes import PAYLOAD
 from bench.topics.queue import _Side
-from ciphermq.client.identity.identity import Identity
 from ciphermq.crypto.keystore import keys
 from ciphermq.crypto.keystore.pkcs11 import wrapping
 from ciphermq.crypto.keystore.pkcs11.opener import TokenOpener
@@ -29,6 +28,7 @@ from ciphermq.crypto.keystore.pkcs11.session import thread_of
 from ciphermq.crypto.keystore.pkcs11.signer import TokenSigningKey
 from ciphermq.crypto.keystore.pkcs11.token import Token
 from ciphermq.crypto.keystore.signatures import sign
+from ciphermq.identity.identity import Identity
 from ciphermq.protocol.suites import Suite
 from ciphermq.testing.processes import TemporaryDeployment, free_port
 from ciphermq.testing.softhsm import SoftToken

@@ -17,12 +17,12 @@ import ciphermq.sync
 from ciphermq._common import clock
 from ciphermq.amqp.records import FolderRecords, export_records
 from ciphermq.cli.main import run
-from ciphermq.client.identity import bundle, enrol
-from ciphermq.client.identity.identity import Identity
 from ciphermq.crypto import key_records
 from ciphermq.crypto.keystore.armour import armour
 from ciphermq.crypto.pki.dates import DAY_MS
 from ciphermq.errors import IdentityError
+from ciphermq.identity import bundle, enrol
+from ciphermq.identity.identity import Identity
 from ciphermq.protocol import keyrecord
 from ciphermq.protocol.signedrecord import MAX_VERSION
 from support.queues.background import background_broker

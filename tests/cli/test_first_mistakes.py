@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from ciphermq.cli.main import run
-from ciphermq.client.identity.lookup import find
 from ciphermq.errors import IdentityNotFound
+from ciphermq.identity.lookup import find
 
 
 @pytest.mark.parametrize("line", ["from first_blog import db", "from . import db"])

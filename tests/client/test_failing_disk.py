@@ -16,10 +16,10 @@ import ciphermq
 from ciphermq import Client
 from ciphermq._common import disk
 from ciphermq._common.limits import MIB
-from ciphermq.client.identity import bundle, enrol, files
-from ciphermq.client.identity.sealing_keys import KEY_SUFFIX
 from ciphermq.client.receiving.opening.group_keys import GroupKeys
 from ciphermq.errors import IdentityError, RevocationListStale, StoreError
+from ciphermq.identity import bundle, enrol, files
+from ciphermq.identity.sealing_keys import KEY_SUFFIX
 from support.queues.broker import Broker
 from support.queues.deployment import Deployment, now_ms
 

@@ -11,9 +11,9 @@ import pytest
 
 from ciphermq import Client, Inbox, Message, Outbox
 from ciphermq._common import limits
-from ciphermq.client.identity.identity import KEY_RECORD_LIFETIME
 from ciphermq.client.receiving.opening import unseal
 from ciphermq.errors import ClockWrong, WaitTimeout
+from ciphermq.identity.identity import KEY_RECORD_LIFETIME
 from support.queues.broker import Broker
 from support.queues.deployment import Deployment, now_ms
 from support.waiting import until_async
@@ -42,7 +42,7 @@ async def test_a_sender_is_warned_before_a_key_expires(
 ) -> None:
     made_ms = now_ms() - 60 * DAY_MS  # senders warn in the last quarter of a record's life
     bob.identity.keys.new_record(bob.identity.signer, "bob", made_ms, now_ms() + 10 * DAY_MS)
-    monkeypatch.setattr("ciphermq.client.identity.sealing_keys.KEY_RECORD_RENEWAL", 0)
+    monkeypatch.setattr("ciphermq.identity.sealing_keys.KEY_RECORD_RENEWAL", 0)
     monkeypatch.setattr(bob.identity, "key_record", lambda _: _newest(bob))
     await bob.register_key()
     await alice.sender("bob").send(b"x")
@@ -50,7 +50,7 @@ async def test_a_sender_is_warned_before_a_key_expires(
 
 
 def _newest(client: Client) -> bytes:
-    from ciphermq.client.identity.sealing_keys import read_record
+    from ciphermq.identity.sealing_keys import read_record
 
     record = read_record(client.identity.keys.directory)
     assert record is not None

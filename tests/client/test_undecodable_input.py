@@ -8,13 +8,13 @@ from pathlib import Path
 import pytest
 from cryptography import x509
 
-from ciphermq.client.identity import files, sealing_keys
-from ciphermq.client.identity.trust import TrustFile
 from ciphermq.client.receiving.opening import unseal
 from ciphermq.crypto.pki import names, pem
 from ciphermq.crypto.pki.authority import Policy
 from ciphermq.crypto.pki.crl import RevocationList
 from ciphermq.errors import AuthorityError, CertificateError, ConfigError, IdentityError, StoreError
+from ciphermq.identity import files, sealing_keys
+from ciphermq.identity.trust import TrustFile
 from ciphermq.server.settings import load_server_settings
 from support.security.sealing import MemoryAuthority
 

@@ -9,8 +9,8 @@ import pytest
 
 from ciphermq import Client, Identity, connect, sync
 from ciphermq._common import extensions
-from ciphermq.client.identity import bundle, enrol, files
 from ciphermq.errors import NotInstalled
+from ciphermq.identity import bundle, enrol, files
 from support.queues.broker import TIMEOUT, Broker, running_broker
 from support.queues.clients import Join
 from support.queues.deployment import Deployment, now_ms

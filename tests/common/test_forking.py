@@ -9,7 +9,7 @@ from contextlib import ExitStack
 import pytest
 
 from ciphermq._common import disk
-from ciphermq._common.audit.files import TrailFiles
+from ciphermq.audit.files import TrailFiles
 from ciphermq.errors import TableInUse
 from ciphermq.testing.processes import free_port
 from ciphermq.transport import sockets

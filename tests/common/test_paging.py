@@ -7,8 +7,8 @@ from operator import itemgetter
 
 import pytest
 
-from ciphermq._common.http import paging
-from ciphermq._common.http.paging import TableField, paged_table
+from ciphermq.http import paging
+from ciphermq.http.paging import TableField, paged_table
 
 FIELDS = [
     TableField("name", itemgetter(0)),

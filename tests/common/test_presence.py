@@ -16,8 +16,8 @@ from ciphermq._common.presence import (
     matching,
     matching_if_permitted,
 )
-from ciphermq.client.identity import files, renewed_mounts
 from ciphermq.errors import IdentityError
+from ciphermq.identity import files, renewed_mounts
 from support.machine.listings import failing_listing
 
 

@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from ciphermq._common.audit.entries import Event
-from ciphermq._common.audit.files import TrailFiles, files_in, read_lines
+from ciphermq.audit.entries import Event
+from ciphermq.audit.files import TrailFiles, files_in, read_lines
 from ciphermq.server.monitoring.logs import _QuietRotatingFile
 from ciphermq.server.settings import LoggingSection
 from support.machine.file_changes import CHANGES, FOREIGN, change

@@ -14,10 +14,10 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from cryptography.hazmat.primitives.serialization import load_pem_private_key
 
 from ciphermq._common import limits
-from ciphermq.client.identity import files
-from ciphermq.client.identity.identity import Identity
-from ciphermq.client.identity.sealing_keys import SealingKeysState
-from ciphermq.client.identity.trust import KnownClient, TrustContent, TrustFile
+from ciphermq.identity import files
+from ciphermq.identity.identity import Identity
+from ciphermq.identity.sealing_keys import SealingKeysState
+from ciphermq.identity.trust import KnownClient, TrustContent, TrustFile
 from ciphermq.protocol.body import MAX_HEADERS
 from ciphermq.protocol.envelope import HeaderTemplate, ReceiverRef
 from ciphermq.protocol.suites import Suite

@@ -21,8 +21,8 @@ import pytest
 from machines import TIMEOUT, Machines
 
 from ciphermq.cli.main import run
-from ciphermq.client.identity.identity import Identity
 from ciphermq.crypto.pki import dates
+from ciphermq.identity.identity import Identity
 from ciphermq.testing.processes import CommandProcess, free_port
 from support.user.pages import commands, programs
 from support.user.systemd import USER, environment_of, verified

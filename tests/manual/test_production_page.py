@@ -8,8 +8,8 @@ import pytest
 from machines import SET_UP, TIMEOUT, Machines, machines
 
 from ciphermq.cli.main import run
-from ciphermq.client.identity.identity import Identity
 from ciphermq.crypto.pki import dates
+from ciphermq.identity.identity import Identity
 
 pytestmark = pytest.mark.extended
 

@@ -23,7 +23,6 @@ from machines import SET_UP, TIMEOUT, Machines, machines
 from ciphermq import Identity, Service, deployment, sync
 from ciphermq._common import clock
 from ciphermq._common.limits import DAY
-from ciphermq.client.identity import files
 from ciphermq.crypto.keystore.passphrase import CHEAP
 from ciphermq.crypto.pki.authority import CaDirectory
 from ciphermq.errors import (
@@ -32,6 +31,7 @@ from ciphermq.errors import (
     TransportError,
     UntrustedSender,
 )
+from ciphermq.identity import files
 from support.user import runbooks
 from support.user.runbooks import running
 from support.waiting import until

@@ -60,7 +60,7 @@ RULES = (
         (
             "transport/sockets.py",
             # Not simulated:
-            "_common/http/",
+            "http/",
             "_common/system/",  # opens sockets only for systemd and for `ciphermq dev`
             "server/sessions/peer_location.py",  # asks for a route, and sends nothing
         ),

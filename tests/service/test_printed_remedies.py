@@ -18,12 +18,12 @@ from ciphermq._common.clock import now_ms
 from ciphermq.cli.main import run
 from ciphermq.cli.messages.outbox import _open
 from ciphermq.cli.messages.outbox_hints import after_cancel
-from ciphermq.client.database.address import without_passwords
 from ciphermq.client.outbox import outcomes
 from ciphermq.client.outbox.base import store_of
 from ciphermq.client.outbox.recovery.cancelling import SentCopy
 from ciphermq.client.outbox.relay import follower_rows
 from ciphermq.client.receiving.calls import series
+from ciphermq.database.address import without_passwords
 from ciphermq.errors import NoReceipt
 from ciphermq.protocol import ids
 from support.user.printed_commands import paste, printed

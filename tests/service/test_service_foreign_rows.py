@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from ciphermq import Identity, Receipts, Service
-from ciphermq.client.database.operations import query
+from ciphermq.database.operations import query
 from ciphermq.errors import UsageError
 from ciphermq.testing import TemporaryBroker
 from support.queues.services import place

@@ -10,8 +10,8 @@ import pytest
 
 from ciphermq import Receipts, Service
 from ciphermq.cli.main import run
-from ciphermq.client.database.operations import query
 from ciphermq.client.outbox.relay.active_relay import ActiveRelay
+from ciphermq.database.operations import query
 from ciphermq.errors import AccessRefused, NotFound
 from ciphermq.protocol import grouprecord
 from ciphermq.server.keys.key_directory import KeyDirectory

@@ -14,8 +14,8 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from ciphermq.client.identity.files import IdentitySettings
 from ciphermq.client.payloads.assembly import FileAssembly
+from ciphermq.identity.files import IdentitySettings
 from ciphermq.server.broker.queues import Queue
 from simulation.checkers import Violation, violations
 from simulation.deployments import copy_of_deployment

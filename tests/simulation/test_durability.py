@@ -9,7 +9,7 @@ from simulation.command import unbroken
 pytestmark = pytest.mark.extended
 
 EDITS = [
-    ["client/sqlite/store.py", "PRAGMA synchronous = FULL", "PRAGMA synchronous = NORMAL"],
+    ["database/sqlite/store.py", "PRAGMA synchronous = FULL", "PRAGMA synchronous = NORMAL"],
     ["client/inbox/sqlite_store.py", "level < needed", "False"],
 ]
 UNSYNCED = f"from simulation.history import edits; edits.PastFault('', '', '', {EDITS}).put_back()"

@@ -9,7 +9,7 @@ from simulation.command import unbroken
 pytestmark = pytest.mark.extended
 
 WITHOUT_BOTH = """
-from ciphermq.client.database.operations import together
+from ciphermq.database.operations import together
 from ciphermq.client.outbox.order import key_holds
 from ciphermq.client.outbox import rejected_messages
 

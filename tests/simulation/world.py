@@ -8,7 +8,7 @@ from collections.abc import Callable, Coroutine
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from ciphermq.client.identity.identity import Identity
+from ciphermq.identity.identity import Identity
 from simulation.features import available
 from simulation.ledger import Ledger, Route
 from simulation.plan import EXCHANGE, Plan

@@ -12,12 +12,12 @@ import pytest
 from cryptography import x509
 
 from ciphermq._common import clock
-from ciphermq.client.identity import bundle, enrol, files
-from ciphermq.client.identity.directory import import_crl
-from ciphermq.client.identity.identity import Identity
 from ciphermq.crypto.pki import crl_file, profiles
 from ciphermq.crypto.pki.crl import RevocationList
 from ciphermq.errors import BadRequest, RevocationListStale
+from ciphermq.identity import bundle, enrol, files
+from ciphermq.identity.directory import import_crl
+from ciphermq.identity.identity import Identity
 from ciphermq.server.certificates.crl_cache import (
     CRL_CACHE,
     add_cached_crls,

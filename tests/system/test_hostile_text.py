@@ -8,8 +8,8 @@ from pkgutil import resolve_name
 
 import pytest
 
-from ciphermq._common.http.metrics import Family, render
 from ciphermq.errors import ConfigError
+from ciphermq.http.metrics import Family, render
 
 NAMES = ["a\x1b[2J", "a\\x1b[2J", "a\\x5cx1b[2J", "b\r\x00", "c\x7f\x9b", "d\nfake 1"]
 
@@ -55,7 +55,7 @@ DEEP = {
     "reader",
     [
         "server.settings.loader:load_server_settings",
-        "client.identity.files:IdentitySettings.read",
+        "identity.files:IdentitySettings.read",
         pytest.param("proxy.config:load", marks=pytest.mark.needs("proxy")),
     ],
 )

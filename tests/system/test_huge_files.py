@@ -12,12 +12,12 @@ import pytest
 
 from ciphermq import deployment
 from ciphermq._common import clock, textfile
-from ciphermq.client.database.address import DatabaseAddress
-from ciphermq.client.identity import files, pem_files
 from ciphermq.crypto.pki import crl_file
 from ciphermq.crypto.pki import tls as web_tls
 from ciphermq.crypto.pki.authority import CaDirectory
+from ciphermq.database.address import DatabaseAddress
 from ciphermq.errors import CipherMQError
+from ciphermq.identity import files, pem_files
 from ciphermq.transport import tls
 
 LIMIT = "over 64 MiB"

@@ -12,11 +12,11 @@ import pytest
 from ciphermq._common import file_names
 from ciphermq.cli.main import run
 from ciphermq.cli.messages import kept_files
-from ciphermq.client.identity import bundle, lookup
-from ciphermq.client.identity.group_files import GROUP_SUFFIX
 from ciphermq.client.payloads.assembly import FileAssembly
 from ciphermq.client.payloads.headers import PayloadManifest
 from ciphermq.errors import IdentityError, IdentityNotFound, UnknownReceiver, UsageError
+from ciphermq.identity import bundle, lookup
+from ciphermq.identity.group_files import GROUP_SUFFIX
 from ciphermq.testing import TemporaryBroker
 from support.machine.windows_rules import apply_rules
 

@@ -10,12 +10,12 @@ from pathlib import Path
 
 import pytest
 
-from ciphermq.client.identity import enrol
-from ciphermq.client.identity.files import IdentitySettings
 from ciphermq.crypto.keystore import files
 from ciphermq.crypto.keystore.pkcs11 import pin
 from ciphermq.crypto.pki.authority import load_request
 from ciphermq.errors import ConfigError, PinError
+from ciphermq.identity import enrol
+from ciphermq.identity.files import IdentitySettings
 from ciphermq.protocol.suites import Suite
 from ciphermq.server.catalog.at_rest import AtRestKey
 

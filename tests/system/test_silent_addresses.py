@@ -12,8 +12,8 @@ from typing import Any
 import pytest
 import uvloop
 
-from ciphermq.client.database.login import DatabaseLogin
 from ciphermq.client.inbox.postgres_tables import TABLES
+from ciphermq.database.login import DatabaseLogin
 from ciphermq.server.catalog.postgres_pool import PostgresPool
 from support.machine.names import NAME, Name
 from support.machine.silence import silent

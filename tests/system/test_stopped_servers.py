@@ -9,9 +9,9 @@ from typing import Any
 
 import pytest
 
-from ciphermq.client.database import failures
-from ciphermq.client.database.login import DatabaseLogin
 from ciphermq.client.inbox.postgres_tables import TABLES
+from ciphermq.database import failures
+from ciphermq.database.login import DatabaseLogin
 from ciphermq.errors import CipherMQError, ConnectFailed
 from ciphermq.testing.processes import free_port
 from ciphermq.transport.dialler import connect_tcp

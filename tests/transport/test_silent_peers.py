@@ -16,7 +16,7 @@ from unittest.mock import Mock
 import pytest
 
 from ciphermq._common import limits
-from ciphermq._common.http.server import HttpServer, Request, Response, text
+from ciphermq.http.server import HttpServer, Request, Response, text
 from ciphermq.transport import handshakes
 from ciphermq.transport.client_hello import MAX_HELLO, is_incomplete
 from ciphermq.transport.options import LinkOptions

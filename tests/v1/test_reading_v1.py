@@ -15,7 +15,6 @@ import pytest
 from nacl import bindings
 
 from ciphermq import Client, Identity, Inbox, sync
-from ciphermq.client.identity.files import IdentitySettings
 from ciphermq.errors import (
     ConfigError,
     IdentityError,
@@ -23,6 +22,7 @@ from ciphermq.errors import (
     PinnedKeyChanged,
     UnknownReceiver,
 )
+from ciphermq.identity.files import IdentitySettings
 from ciphermq.v1.client.reader import V1Reader
 from ciphermq.v1.keys import V1Key
 from support.queues.background import background_broker
@@ -396,7 +396,7 @@ def test_a_bad_setting_is_named(
 
 
 def test_the_key_travels_with_an_exported_identity(deployment: Deployment, tmp_path: Path) -> None:
-    from ciphermq.client.identity import bundle, enrol
+    from ciphermq.identity import bundle, enrol
     from support.queues.deployment import now_ms
 
     key = enable(deployment, "bob")

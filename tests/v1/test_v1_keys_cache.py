@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 from nacl import bindings
 
-from ciphermq.client.identity.trust import TrustFile
 from ciphermq.errors import ConnectionLost, KeyNotPinned, PinnedKeyChanged
+from ciphermq.identity.trust import TrustFile
 from ciphermq.v1.client.key_cache import V1KeyCache
 from ciphermq.v1.keys import fingerprint
 

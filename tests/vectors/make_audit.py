@@ -9,7 +9,7 @@ import json
 from pathlib import Path
 from typing import Any
 
-from ciphermq._common.audit.entries import hash_of, make_line
+from ciphermq.audit.entries import hash_of, make_line
 
 PATH = Path(__file__).with_name("audit.json")
 BEGIN_MS = 1_797_840_000_000

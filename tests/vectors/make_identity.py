@@ -12,11 +12,11 @@ import tempfile
 from pathlib import Path
 
 from ciphermq._common.clock import now_ms
-from ciphermq.client.identity import enrol, files
-from ciphermq.client.identity.identity import Identity
-from ciphermq.client.identity.trust import TrustFile
 from ciphermq.crypto.keystore.files import FileOpener
 from ciphermq.crypto.pki import keyfile
+from ciphermq.identity import enrol, files
+from ciphermq.identity.identity import Identity
+from ciphermq.identity.trust import TrustFile
 from ciphermq.protocol.suites import Suite
 from support.queues.deployment import make_deployment
 

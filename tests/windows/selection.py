@@ -18,7 +18,7 @@ SELECTION = (
     "tests/service/postgres/test_service_postgres.py",
     "tests/service/sqlite/test_service_sqlite.py",
     # The client and the commands
-    "tests/client/identity/test_identity.py",
+    "tests/identity/test_identity.py",
     "tests/client/payloads/test_payloads.py",
     "tests/client/test_sync.py",
     "tests/cli/identities/test_identity_commands.py",

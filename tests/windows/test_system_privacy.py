@@ -20,9 +20,9 @@ import pytest
 from ciphermq._common import disk, system
 from ciphermq._common.hints import shell_words
 from ciphermq._common.system.windows import acls, api
-from ciphermq.client.identity import lookup
-from ciphermq.client.sqlite.store import SqliteStore
+from ciphermq.database.sqlite.store import SqliteStore
 from ciphermq.errors import IdentityError, StoreError
+from ciphermq.identity import lookup
 
 READ, WRITE = stat.S_IROTH, stat.S_IWOTH
 ANOTHER_USER = "S-1-5-21-1-2-3-1001"

@@ -16,8 +16,8 @@ from pathlib import Path
 import pytest
 
 from ciphermq._common import disk, system
-from ciphermq._common.http.server import HttpServer, Request, Response
 from ciphermq._common.system.windows import processes
+from ciphermq.http.server import HttpServer, Request, Response
 from ciphermq.testing.processes import free_port
 from support.machine.consoles import OWN_CONSOLE, ask_to_stop
 

@@ -28,8 +28,8 @@ from cryptography.hazmat.primitives.serialization import (
 )
 
 from ciphermq._common import limits
-from ciphermq.client.identity.identity import Identity
 from ciphermq.errors import CertificateError, WaitTimeout
+from ciphermq.identity.identity import Identity
 from ciphermq.transport import tls
 from ciphermq.zmq import TlsDealer, TlsRouter, client_context, server_context
 from support.queues.deployment import make_deployment, now_ms

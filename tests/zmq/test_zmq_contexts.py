@@ -17,12 +17,12 @@ import ciphermq.zmq
 import ciphermq.zmq.asyncio
 import zmq
 from ciphermq._common import limits
-from ciphermq.client.identity import enrol, tokens
-from ciphermq.client.identity.identity import Identity
-from ciphermq.client.identity.tokens import TokenPlan
 from ciphermq.crypto.keystore.passphrase import CHEAP
 from ciphermq.crypto.pki.profiles import CRL_LIFETIME
 from ciphermq.errors import IdentityNotFound, PassphraseError, TlsFailed, UsageError, WaitTimeout
+from ciphermq.identity import enrol, tokens
+from ciphermq.identity.identity import Identity
+from ciphermq.identity.tokens import TokenPlan
 from ciphermq.zmq import TlsReq, TlsRouter, client_context, server_context
 from ciphermq.zmq.protocol import limits as zmq_limits
 from support.queues.deployment import Deployment, make_deployment, now_ms

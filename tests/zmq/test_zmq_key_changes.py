@@ -10,9 +10,9 @@ from typing import Any
 
 import pytest
 
-from ciphermq.client.identity import files
 from ciphermq.crypto.pki.names import format_serial
 from ciphermq.errors import ConnectionLost, TlsFailed, UsageError
+from ciphermq.identity import files
 from ciphermq.zmq import TlsReq, TlsRouter, client_context, server_context
 from support.key_changes.conformance import KeyChangeConformance
 from support.key_changes.holder import CLIENTS, TIMEOUT

@@ -1,4 +1,4 @@
-"""Helpers that every package can import: clocks, files, threads, logging, HTTP, the audit trail.
+"""Helpers that every package can import: clocks, files, threads and logging.
 
 `presence.py` decides whether a file is missing or a directory is empty. `key_service.py` fetches
 secrets from a key service, and `key_service_watch.py` watches that service. `textfile.py` reads

@@ -16,8 +16,6 @@ from ciphermq._common.telemetry import OutageLog, get_logger
 from ciphermq.amqp.expiry import ExpiryWatch
 from ciphermq.amqp.records import BrokerRecords, FolderRecords, RecordSource, source_of
 from ciphermq.client.environment import load_identity
-from ciphermq.client.identity import replaced_keys, variable
-from ciphermq.client.identity.identity import Identity
 from ciphermq.client.peer_keys import own_groups
 from ciphermq.crypto import fips
 from ciphermq.crypto.keystore.keyring import Keyring
@@ -34,6 +32,8 @@ from ciphermq.errors import (
     UnknownKey,
     UnknownReceiver,
 )
+from ciphermq.identity import replaced_keys, variable
+from ciphermq.identity.identity import Identity
 from ciphermq.protocol import grouprecord, ids
 from ciphermq.protocol.envelope import ReceiverRef
 

@@ -14,11 +14,11 @@ from ciphermq._common import limits
 from ciphermq._common.clock import now_ms
 from ciphermq._common.hints import shell_words
 from ciphermq._common.telemetry import get_logger
-from ciphermq.client.identity.identity import Identity
 from ciphermq.crypto.key_records import KEY_RECORD_WARNING
 from ciphermq.crypto.pki import dates
 from ciphermq.crypto.pki.crl import RevocationList
 from ciphermq.errors import KeyRecordExpired, KeyRecordMalformed, RevocationListStale
+from ciphermq.identity.identity import Identity
 from ciphermq.protocol import grouprecord, ids, keyrecord
 
 _REPEAT_MS: Final = limits.DAY * 1000

@@ -25,7 +25,6 @@ from ciphermq.amqp.directory import Directory, open_directory
 from ciphermq.amqp.format import MessageKey
 from ciphermq.amqp.limits import AMQP_MAX_AGE
 from ciphermq.amqp.sealer import RULE_HEADER, VHOST_HEADER
-from ciphermq.client.identity.identity import Identity
 from ciphermq.crypto.pki.verify import SignerInfo
 from ciphermq.crypto.sealing import derivation
 from ciphermq.crypto.sealing.open import SessionKeys, VerifiedBatch, verify_batch
@@ -41,6 +40,7 @@ from ciphermq.errors import (
     RuleNotTaken,
     SenderNotAllowed,
 )
+from ciphermq.identity.identity import Identity
 from ciphermq.protocol import envelope
 
 AMQP_KEY_SPAN: Final = 3600

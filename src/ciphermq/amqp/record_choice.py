@@ -21,11 +21,11 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from ciphermq._common import limits
 from ciphermq._common.clock import now_ms
 from ciphermq._common.hints import shell_words
-from ciphermq.client.identity.identity import Identity
 from ciphermq.crypto.current_key import is_revoked, outranks
 from ciphermq.crypto.keystore import signatures
 from ciphermq.crypto.pki import names
 from ciphermq.errors import CertificateError, IdentityError, KeyRecordMalformed, UsageError
+from ciphermq.identity.identity import Identity
 from ciphermq.protocol import grouprecord, keyrecord
 from ciphermq.protocol.keyrecord import KeyRecord
 from ciphermq.protocol.signedrecord import MAX_VERSION, SignedRecord

@@ -28,8 +28,6 @@ from ciphermq._common.telemetry import get_logger
 from ciphermq.amqp.record_choice import choose_group_record, choose_key_record
 from ciphermq.client.connecting import connect
 from ciphermq.client.connection import broker_crls
-from ciphermq.client.identity import sealing_keys
-from ciphermq.client.identity.identity import Identity
 from ciphermq.crypto.keystore.armour import armour, strip_armour
 from ciphermq.crypto.pki import pem
 from ciphermq.crypto.pki.crl import RevocationList
@@ -44,6 +42,8 @@ from ciphermq.errors import (
     UnknownReceiver,
     UsageError,
 )
+from ciphermq.identity import sealing_keys
+from ciphermq.identity.identity import Identity
 from ciphermq.protocol.cmq2 import frames
 from ciphermq.transport.happy_eyeballs import is_unusable_address
 from ciphermq.transport.sockets import connect_blocking

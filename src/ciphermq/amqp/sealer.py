@@ -24,10 +24,10 @@ from ciphermq.amqp import property_list
 from ciphermq.amqp.directory import Directory, open_directory
 from ciphermq.amqp.format import DataKey
 from ciphermq.amqp.limits import AMQP_MESSAGE, AMQP_REFRESH
-from ciphermq.client.identity.identity import Identity
 from ciphermq.crypto.sealing import derivation
 from ciphermq.crypto.sealing.seal import seal
 from ciphermq.errors import CipherMQError, UsageError
+from ciphermq.identity.identity import Identity
 from ciphermq.protocol import envelope, ids
 from ciphermq.protocol.message import OutgoingMessage
 from ciphermq.protocol.suites import SESSION_KEY_SIZE

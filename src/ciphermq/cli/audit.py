@@ -19,8 +19,8 @@ from ciphermq.errors import UsageError
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from ciphermq._common.audit.heads import HeadFile
-    from ciphermq._common.audit.verify import Verdict
+    from ciphermq.audit.heads import HeadFile
+    from ciphermq.audit.verify import Verdict
 
 group = typer.Typer(
     name="audit",
@@ -63,7 +63,7 @@ def verify(
     """
     import msgspec
 
-    from ciphermq._common.audit.verify import verify as verify_trail
+    from ciphermq.audit.verify import verify as verify_trail
 
     there = home_directory(home)
     kept = list(_given_head_files(heads) if heads else _local_head_files(there))
@@ -155,7 +155,7 @@ def show(
     as_json: JsonOption = False,
 ) -> None:
     """Print an audit trail's entries, oldest first. --json prints the stored lines unchanged."""
-    from ciphermq._common.audit.verify import read_trail
+    from ciphermq.audit.verify import read_trail
 
     for path, read in read_trail(_find_trail(directory, home_directory(home))):
         if read.torn:
@@ -210,7 +210,7 @@ def _find_trail(directory: Path | None, home: Path) -> Path:
 
 
 def _given_head_files(paths: list[Path]) -> Iterator[HeadFile]:
-    from ciphermq._common.audit.heads import read_witness
+    from ciphermq.audit.heads import read_witness
 
     for path in paths:
         found = matching(path, "*.json") if is_dir(path) else [path]
@@ -220,10 +220,10 @@ def _given_head_files(paths: list[Path]) -> Iterator[HeadFile]:
 
 
 def _local_head_files(home: Path) -> Iterator[HeadFile]:
-    from ciphermq._common.audit.heads import read_witness
-    from ciphermq.client.identity import lookup
-    from ciphermq.client.identity.directory import IdentityDirectory
-    from ciphermq.client.identity.files import AUDIT_HEADS
+    from ciphermq.audit.heads import read_witness
+    from ciphermq.identity import lookup
+    from ciphermq.identity.directory import IdentityDirectory
+    from ciphermq.identity.files import AUDIT_HEADS
 
     for identity in lookup.known(home):
         for directory in dict.fromkeys((identity, IdentityDirectory(identity).state)):

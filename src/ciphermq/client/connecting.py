@@ -22,7 +22,7 @@ from ciphermq.transport.options import LinkOptions
 
 if TYPE_CHECKING:
     from ciphermq.client.client import Client
-    from ciphermq.client.identity.identity import Identity
+    from ciphermq.identity.identity import Identity
 
 
 class ConnectContext:
@@ -160,6 +160,6 @@ def connect(
 def _identity_of(who: Identity | str | Path | None, passphrase: str | None) -> Identity:
     """Return the identity that `who` selects, and import the client's modules in this thread."""
     import_module("ciphermq.client.client")
-    from ciphermq.client.identity.identity import Identity
+    from ciphermq.identity.identity import Identity
 
     return who if isinstance(who, Identity) else load_identity(who, passphrase)

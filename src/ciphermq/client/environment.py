@@ -14,7 +14,7 @@ from ciphermq._common.local_variables import holds_secrets
 from ciphermq._common.presence import exists
 
 if TYPE_CHECKING:
-    from ciphermq.client.identity.identity import Identity
+    from ciphermq.identity.identity import Identity
 
 HOME_VARIABLE: Final = "CIPHERMQ_HOME"
 IDENTITY_VARIABLE: Final = "CIPHERMQ_IDENTITY"
@@ -30,8 +30,8 @@ def load_identity(selector: str | Path | None, passphrase: str | None) -> Identi
 
     This call blocks: it reads files, and deriving a key from a passphrase takes half a second.
     """
-    from ciphermq.client.identity import files, lookup
-    from ciphermq.client.identity.identity import Identity
+    from ciphermq.identity import files, lookup
+    from ciphermq.identity.identity import Identity
 
     chosen = selector or os.environ.get(IDENTITY_VARIABLE)
     home = os.environ.get(HOME_VARIABLE)

@@ -16,8 +16,6 @@ from ciphermq._common.process.threads import in_thread
 from ciphermq._common.telemetry import get_logger
 from ciphermq.client.connection.alerts import ClientAlerts
 from ciphermq.client.connection.broker_connection import BrokerConnection
-from ciphermq.client.identity import replaced_keys
-from ciphermq.client.identity.identity import Identity
 from ciphermq.crypto import current_key, key_records
 from ciphermq.crypto.key_records import VerifiedRecord
 from ciphermq.errors import (
@@ -33,6 +31,8 @@ from ciphermq.errors import (
     UntrustedSender,
     WaitTimeout,
 )
+from ciphermq.identity import replaced_keys
+from ciphermq.identity.identity import Identity
 from ciphermq.protocol import keyrecord
 from ciphermq.protocol.cmq2 import frames
 from ciphermq.protocol.keyrecord import KeyRecord

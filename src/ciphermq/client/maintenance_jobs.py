@@ -13,9 +13,9 @@ from ciphermq._common.telemetry import get_logger
 from ciphermq.client.connection.alerts import key_service_checks
 from ciphermq.client.context import ClientContext
 from ciphermq.client.groups import Groups
-from ciphermq.client.identity.identity import Identity
 from ciphermq.client.maintenance import Job, Schedule, Trigger
 from ciphermq.crypto.pki import dates, names
+from ciphermq.identity.identity import Identity
 
 _CHECKS_IN_A_LIFETIME: Final = 12
 

@@ -20,11 +20,11 @@ from ciphermq._common.telemetry import OutageLog, get_logger
 from ciphermq.client.client import Client
 from ciphermq.client.connecting import connect
 from ciphermq.client.connection.backoff import Backoff
-from ciphermq.client.identity.identity import Identity
 from ciphermq.client.outbox.base import OutboxBase
 from ciphermq.client.outbox.relay.monitoring import monitoring
 from ciphermq.client.outbox.store import OutboxStore
 from ciphermq.errors import TlsFailed
+from ciphermq.identity.identity import Identity
 
 _log = get_logger("client.connection")
 

@@ -14,7 +14,7 @@ from typing import Any, Final
 
 from django.db import router
 
-from ciphermq.client.database.connection import close_all
+from ciphermq.database.connection import close_all
 from ciphermq.django.tables import APP_LABEL
 
 _OUR_TABLES: Final = {

@@ -13,9 +13,9 @@ from typing import Any, Final
 from django.db import connections, router, transaction
 from django.db.migrations.operations.base import Operation
 
-from ciphermq.client.database.application import ApplicationSide
 from ciphermq.client.inbox.postgres_tables import TABLES as INBOX_TABLES
 from ciphermq.client.outbox.postgres.postgres_tables import TABLES as OUTBOX_TABLES
+from ciphermq.database.application import ApplicationSide
 from ciphermq.service.postgres.claims import CLAIM_TABLES
 from ciphermq.service.postgres.database import HISTORY_TABLES as SERVICE_TABLES
 

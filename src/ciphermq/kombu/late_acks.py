@@ -21,7 +21,7 @@ from celery.exceptions import Reject
 from kombu.exceptions import EncodeError
 
 from ciphermq._common.telemetry import OutageLog, get_logger
-from ciphermq.client.database import failures
+from ciphermq.database import failures
 from ciphermq.errors import BatchTooLarge, UsageError
 from ciphermq.kombu import celery_hooks, follow_ups
 

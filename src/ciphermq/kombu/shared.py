@@ -28,9 +28,9 @@ from ciphermq._common.process.process_mark import this_process
 from ciphermq.client import connecting
 from ciphermq.client.client import Client
 from ciphermq.client.environment import HOME_VARIABLE, IDENTITY_VARIABLE, URL_VARIABLE
-from ciphermq.client.identity.variable import SECRET_VARIABLE
 from ciphermq.client.sync.loop import called, running_loop
 from ciphermq.errors import UsageError
+from ciphermq.identity.variable import SECRET_VARIABLE
 from ciphermq.kombu import celery_hooks
 from ciphermq.kombu.connection import ConnectionSettings
 from ciphermq.kombu.keepalive import KeepAlive

@@ -10,9 +10,9 @@ from typing import Any, Final
 from celery import signals
 
 from ciphermq._common.telemetry import get_logger
-from ciphermq.client.database.application import ApplicationSide
-from ciphermq.client.database.operations import query
 from ciphermq.client.outbox.postgres.postgres_tables import TABLES
+from ciphermq.database.application import ApplicationSide
+from ciphermq.database.operations import query
 from ciphermq.kombu import celery_hooks, eager, follow_ups
 from ciphermq.kombu.outbox_producer import AddTask
 

@@ -35,9 +35,9 @@ from typing import TYPE_CHECKING, Any, Final
 from ciphermq._common import django_connections
 from ciphermq._common.installed import needing
 from ciphermq._common.telemetry import OutageLog, get_logger
-from ciphermq.client.database import failures
-from ciphermq.client.database.application import ApplicationSide
 from ciphermq.client.inbox.postgres_tables import TABLES as INBOX_TABLES
+from ciphermq.database import failures
+from ciphermq.database.application import ApplicationSide
 from ciphermq.errors import BatchTooLarge, InboxError, StoreError, UsageError
 from ciphermq.kombu import celery_hooks, eager
 from ciphermq.kombu.outbox_producer import OutboxProducer

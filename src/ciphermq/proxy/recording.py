@@ -13,7 +13,7 @@ from ciphermq.proxy.messages import Recorded, SessionEvent
 from ciphermq.proxy.stats.counts import Ending
 
 if TYPE_CHECKING:
-    from ciphermq._common.audit.trail import AuditTrail
+    from ciphermq.audit.trail import AuditTrail
     from ciphermq.proxy.session.session import ProxySession
 
 
@@ -70,7 +70,7 @@ def record(trail: AuditTrail, events: Iterable[SessionEvent]) -> None:
 def trail_in(directory: Path | None) -> AuditTrail:
     """Return the supervisor's audit trail, not yet started. Without a directory it records
     nothing."""
-    from ciphermq._common.audit.trail import NoTrail, Trail
+    from ciphermq.audit.trail import NoTrail, Trail
 
     return NoTrail() if directory is None else Trail(directory)
 

@@ -6,7 +6,7 @@ from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass
 from typing import Protocol
 
-from ciphermq._common.http.metrics import Values
+from ciphermq.http.metrics import Values
 from ciphermq.server.certificates.tls_reload import TlsReloader
 
 

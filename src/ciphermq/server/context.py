@@ -7,11 +7,11 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from typing import Any, Final, Protocol
 
-from ciphermq._common.audit.trail import AuditTrail, NoTrail
 from ciphermq._common.extensions import Seam
 from ciphermq._common.key_service_watch import KeyServiceWatch
 from ciphermq._common.telemetry import Counters, Refusals
 from ciphermq._common.telemetry.message_log import MessageLog
+from ciphermq.audit.trail import AuditTrail, NoTrail
 from ciphermq.errors import AccessRefused, Refused
 from ciphermq.protocol.cmq2.frames import Sealed
 from ciphermq.protocol.envelope import Header

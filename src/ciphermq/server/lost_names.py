@@ -24,9 +24,9 @@ from pathlib import Path
 from typing import Final, Literal
 
 from ciphermq._common import limits
-from ciphermq._common.audit.trail import AuditTrail
 from ciphermq._common.process.threads import in_thread
 from ciphermq._common.telemetry import get_logger
+from ciphermq.audit.trail import AuditTrail
 from ciphermq.errors import AccessRefused, NotFound, Refused, Unavailable, Unroutable
 from ciphermq.protocol.cmq2 import frames
 from ciphermq.protocol.envelope import Header

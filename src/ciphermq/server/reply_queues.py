@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import asyncio
 
-from ciphermq._common.audit.trail import AuditTrail, NoTrail
+from ciphermq.audit.trail import AuditTrail, NoTrail
 from ciphermq.errors import NotFound, Refused
 from ciphermq.protocol.ids import DEAD_PREFIX, reply_queue_owner
 from ciphermq.server.engine.interface import Engine

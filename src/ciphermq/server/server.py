@@ -10,12 +10,12 @@ from pathlib import Path
 from typing import Any, Final
 
 from ciphermq._common import clock, limits
-from ciphermq._common.audit.trail import AuditTrail, NoTrail, Trail
 from ciphermq._common.background import restarting
 from ciphermq._common.key_service_watch import KeyServiceWatch
 from ciphermq._common.process.threads import in_thread
 from ciphermq._common.telemetry import Refusals, get_logger
 from ciphermq._common.telemetry.message_log import MessageLog
+from ciphermq.audit.trail import AuditTrail, NoTrail, Trail
 from ciphermq.crypto import fips
 from ciphermq.errors import (
     AccessRefused,

@@ -13,9 +13,9 @@ from ciphermq._common import arguments, textfile
 from ciphermq._common.database_urls import POSTGRES_SCHEME, SQLITE_PREFIX
 from ciphermq._common.presence import is_dir
 from ciphermq._common.telemetry import get_logger
-from ciphermq.client.identity.identity import Identity
 from ciphermq.client.outbox.resending import Receipts
 from ciphermq.errors import UsageError
+from ciphermq.identity.identity import Identity
 from ciphermq.service.database import ServiceDatabase
 from ciphermq.service.sqlite.file_database import SqliteFileDatabase
 

@@ -7,9 +7,9 @@ from collections import Counter
 from collections.abc import Iterable, Sequence
 from typing import Final
 
-from ciphermq._common.http.metrics import Family, Values, render
 from ciphermq._common.telemetry import Histogram
 from ciphermq.errors import BatchTooLarge
+from ciphermq.http.metrics import Family, Values, render
 
 PREFIX: Final = "ciphermq_service_"
 FAMILIES: Final = (

@@ -20,7 +20,7 @@ from ciphermq._common import clock
 from ciphermq._common.telemetry import OutageLog, get_logger
 from ciphermq.client.connection.backoff import Backoff
 from ciphermq.client.connection.reconnect import is_outage
-from ciphermq.client.database import failures
+from ciphermq.database import failures
 from ciphermq.errors import (
     CipherMQError,
     ClockWrong,

@@ -16,8 +16,8 @@ from functools import cache
 from importlib import import_module
 from typing import Any, Final
 
-from ciphermq.client.database.guard import writes_rows
-from ciphermq.client.database.operations import Operation, Sql
+from ciphermq.database.guard import writes_rows
+from ciphermq.database.operations import Operation, Sql
 from ciphermq.errors import UsageError
 from ciphermq.service import enclosing
 

@@ -15,9 +15,9 @@ from contextlib import (
 from functools import wraps
 from typing import Any, Protocol, cast
 
-from ciphermq.client.database import failures
-from ciphermq.client.database.drivers import AsyncDriver, BlockingDriver, driver_of
-from ciphermq.client.database.operations import perform, perform_async
+from ciphermq.database import failures
+from ciphermq.database.drivers import AsyncDriver, BlockingDriver, driver_of
+from ciphermq.database.operations import perform, perform_async
 from ciphermq.errors import UsageError
 from ciphermq.service import enclosing, outside_writes
 from ciphermq.service.unawaited import is_of_database, requiring_await

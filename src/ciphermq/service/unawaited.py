@@ -15,7 +15,7 @@ from contextlib import AbstractContextManager, nullcontext, suppress
 from functools import cache, wraps
 from typing import Any, cast
 
-from ciphermq.client.database import failures, private_attributes
+from ciphermq.database import failures, private_attributes
 from ciphermq.errors import UsageError
 
 _Send = Coroutine[Any, Any, object]

@@ -16,10 +16,10 @@ from ciphermq._common.clock import now_ms
 from ciphermq._common.process import threads
 from ciphermq._common.shielding import shield
 from ciphermq.client.connecting import connect
-from ciphermq.client.identity import enrol
 from ciphermq.client.outbox.postgres.postgres_store import OUTBOXES
 from ciphermq.client.sync.loop import running_loop
 from ciphermq.errors import ConfigError, ConnectionLost
+from ciphermq.identity import enrol
 from ciphermq.server.assembly import assemble
 from ciphermq.server.server import Server
 from ciphermq.server.settings import ServerSettings, StorageSection, TlsSection

@@ -6,7 +6,7 @@ import sqlite3
 from contextlib import closing
 from typing import Final
 
-from ciphermq.client.database.operations import query
+from ciphermq.database.operations import query
 from ciphermq.service.database import ServiceDatabase
 
 _WRITERS: Final = (

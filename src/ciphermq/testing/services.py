@@ -11,12 +11,12 @@ from typing import Final
 
 from ciphermq import sync
 from ciphermq._common.clock import now_ms
-from ciphermq.client.database.operations import query
 from ciphermq.client.outbox import row_states
 from ciphermq.client.outbox.order import key_order
 from ciphermq.client.outbox.relay import foreign_rows
 from ciphermq.client.receiving.calls.handling import names_of
 from ciphermq.client.receiving.messages import Message
+from ciphermq.database.operations import query
 from ciphermq.errors import UsageError, WaitTimeout
 from ciphermq.service.runner import ServiceRunner
 from ciphermq.service.service import Service

@@ -15,12 +15,12 @@ from typing import Final
 
 from ciphermq._common import disk
 from ciphermq._common.presence import is_file
-from ciphermq.client.identity.tokens import TokenPlan
 from ciphermq.crypto.keystore.pkcs11 import library
 from ciphermq.crypto.keystore.pkcs11.address import TokenAddress
 from ciphermq.crypto.keystore.pkcs11.pin import Pin
 from ciphermq.crypto.keystore.pkcs11.token import Token
 from ciphermq.errors import Unfinished, UsageError
+from ciphermq.identity.tokens import TokenPlan
 
 _TOOL: Final = "softhsm2-util"
 _CONFIG_VARIABLE: Final = "SOFTHSM2_CONF"

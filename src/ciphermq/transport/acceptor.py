@@ -13,8 +13,8 @@ from collections.abc import Callable, Mapping
 from functools import partial
 
 from ciphermq._common import clock, limits
-from ciphermq._common.audit.trail import AuditTrail, NoTrail
 from ciphermq._common.telemetry import Counters, Refusals, get_logger
+from ciphermq.audit.trail import AuditTrail, NoTrail
 from ciphermq.crypto.pki.names import client_id_of
 from ciphermq.errors import (
     AccessRefused,

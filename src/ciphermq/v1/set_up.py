@@ -7,8 +7,8 @@ from collections.abc import Sequence
 from typing import Any, Final
 
 from ciphermq._common import disk
-from ciphermq.client.identity import files
 from ciphermq.deployment import PROGRAM_CONFIG, Deployment, Programs, ProgramsSetUp
+from ciphermq.identity import files
 from ciphermq.protocol.v1_format import PayloadCipher, SessionSeal
 from ciphermq.server.settings import Address, render_config
 from ciphermq.v1.keys import V1Key

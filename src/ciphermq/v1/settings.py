@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-from ciphermq._common.http.origin import is_loopback
+from ciphermq.http.origin import is_loopback
 from ciphermq.server.settings import AccessRule, ServerSettings
 from ciphermq.server.settings.loader import V1_MARK, SettingsConverter
 

@@ -17,9 +17,9 @@ from ciphermq._common import clock, textfile
 from ciphermq._common.local_variables import holds_secrets
 from ciphermq._common.presence import exists
 from ciphermq._common.telemetry import get_logger
-from ciphermq.client.identity import files
 from ciphermq.crypto.pki import dates, keyfile, names, pem
 from ciphermq.errors import PassphraseError, UsageError
+from ciphermq.identity import files
 from ciphermq.transport import tls
 from ciphermq.zmq.certificate_reload import ContextCertificate, Role
 from ciphermq.zmq.crl_reload import CrlFiles
@@ -27,7 +27,7 @@ from ciphermq.zmq.protocol.blocks import ALPN
 from ciphermq.zmq.reloading import follow_files
 
 if TYPE_CHECKING:
-    from ciphermq.client.identity.identity import Identity
+    from ciphermq.identity.identity import Identity
 
 
 PathLike = str | Path
@@ -162,9 +162,9 @@ def _of_identity(
     # These are imported here, because a program that uses its own PEM files doesn't need the
     # message queue's client.
     from ciphermq.client.environment import load_identity
-    from ciphermq.client.identity import variable
-    from ciphermq.client.identity.directory import POSTDATED_CRL
-    from ciphermq.client.identity.identity import Identity
+    from ciphermq.identity import variable
+    from ciphermq.identity.directory import POSTDATED_CRL
+    from ciphermq.identity.identity import Identity
 
     if not isinstance(identity, Identity):
         identity = load_identity(identity, passphrase)

@@ -15,10 +15,10 @@ from cryptography.x509.oid import ExtendedKeyUsageOID
 from ciphermq.cli.common.passphrases import read_passphrase_file
 from ciphermq.cli.main import run
 from ciphermq.client.environment import load_identity
-from ciphermq.client.identity.identity import Identity
 from ciphermq.crypto.pki.authority import Authority
 from ciphermq.deployment import Deployment, server_hosts
 from ciphermq.errors import PassphraseError
+from ciphermq.identity.identity import Identity
 from ciphermq.server.settings import Address, load_server_settings
 from support.queues.deployment import now_ms
 from support.user.terminal import Terminal

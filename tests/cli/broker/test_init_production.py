@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from ciphermq.cli.main import run
-from ciphermq.client.identity.identity import Identity
+from ciphermq.identity.identity import Identity
 
 pytestmark = pytest.mark.extended
 

@@ -9,9 +9,9 @@ from pkgutil import resolve_name
 import pytest
 
 from ciphermq.cli.common.passphrases import read_passphrase_file
-from ciphermq.client.identity.files import SETTINGS
 from ciphermq.crypto.pki.enrolment import ENROLMENT
 from ciphermq.errors import CipherMQError
+from ciphermq.identity.files import SETTINGS
 
 
 @pytest.mark.parametrize(
@@ -19,7 +19,7 @@ from ciphermq.errors import CipherMQError
     [
         ("cli.common.passphrases:read_passphrase_file", ""),
         ("server.settings.loader:_read", ""),
-        ("client.identity.files:IdentitySettings.read", SETTINGS),
+        ("identity.files:IdentitySettings.read", SETTINGS),
         ("crypto.pki.enrolment:Enrolment.read", ENROLMENT),
         pytest.param("proxy.config:load", "", marks=pytest.mark.needs("proxy")),
         pytest.param("v1.client_settings:_parse", "", marks=pytest.mark.needs("v1")),

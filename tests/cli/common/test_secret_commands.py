@@ -9,8 +9,8 @@ import pytest
 
 from ciphermq.cli.main import run
 from ciphermq.client.environment import load_identity
-from ciphermq.client.identity import bundle, files
 from ciphermq.errors import CatalogError, ConfigError, KeyServiceFailed, PassphraseError
+from ciphermq.identity import bundle, files
 from ciphermq.server.catalog.configured import configured_catalog
 from ciphermq.server.settings import load_server_settings
 from ciphermq.testing.processes import CommandProcess

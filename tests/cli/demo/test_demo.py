@@ -12,8 +12,8 @@ import pytest
 from ciphermq.cli.demo import run as demo_run
 from ciphermq.cli.demo.run import DemoResult, DemoRun, real_lines
 from ciphermq.cli.main import run
-from ciphermq.client.identity.files import IdentitySettings
 from ciphermq.crypto.keystore.files import is_elsewhere
+from ciphermq.identity.files import IdentitySettings
 from ciphermq.testing import processes
 from support.security import softhsm
 from support.suite.soak import sized

@@ -23,8 +23,8 @@ from ciphermq.cli.dev.changes import watched_directories
 from ciphermq.cli.dev.local_deployment import LocalDeployment
 from ciphermq.cli.dev.log import MergedLog, lines_of
 from ciphermq.cli.main import run
-from ciphermq.client.identity.files import IdentitySettings
 from ciphermq.errors import AuthorityError, UsageError
+from ciphermq.identity.files import IdentitySettings
 from ciphermq.server.settings import Address, load_server_settings
 from ciphermq.server.storage.presence import is_server_absent, server_present
 from ciphermq.testing.processes import free_port

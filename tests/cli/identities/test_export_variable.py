@@ -12,9 +12,9 @@ from msgspec import structs
 from ciphermq._common import clock
 from ciphermq.cli.main import run
 from ciphermq.client.environment import load_identity
-from ciphermq.client.identity.identity import Identity
 from ciphermq.crypto.pki import names
 from ciphermq.crypto.pki.dates import DAY_MS
+from ciphermq.identity.identity import Identity
 from ciphermq.protocol import keyrecord
 from support.queues.deployment import Deployment, now_ms
 from support.security.self_renewal import enrolled_deployment

@@ -8,12 +8,12 @@ import msgspec
 import pytest
 
 from ciphermq.cli.main import run
-from ciphermq.client.identity import files
-from ciphermq.client.identity.files import IdentitySettings
-from ciphermq.client.identity.identity import Identity
 from ciphermq.crypto.keystore.pkcs11 import library
 from ciphermq.crypto.keystore.pkcs11.wrapping import read
 from ciphermq.errors import CatalogError, ConfigError, TokenAway
+from ciphermq.identity import files
+from ciphermq.identity.files import IdentitySettings
+from ciphermq.identity.identity import Identity
 from ciphermq.server.catalog import AtRestKey
 from ciphermq.server.catalog.configured import configured_catalog
 from ciphermq.server.settings import load_server_settings

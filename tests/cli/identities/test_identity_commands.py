@@ -13,7 +13,6 @@ from cryptography import x509
 
 from ciphermq._common import limits
 from ciphermq.cli.main import run
-from ciphermq.client.identity.identity import Identity
 from ciphermq.crypto import key_records
 from ciphermq.crypto.keystore.passphrase import CHEAP
 from ciphermq.crypto.pki import names
@@ -22,6 +21,7 @@ from ciphermq.crypto.pki.names import format_serial
 from ciphermq.crypto.pki.verify import key_sha256
 from ciphermq.deployment import make
 from ciphermq.errors import PassphraseError
+from ciphermq.identity.identity import Identity
 from ciphermq.protocol.suites import Suite
 from cli.live import copied_deployment
 from cli.stored import run_json

@@ -8,7 +8,7 @@ import pytest
 
 from ciphermq._common.clock import now_ms
 from ciphermq.cli.main import run
-from ciphermq.client.identity.files import RotationSettings
+from ciphermq.identity.files import RotationSettings
 from cli.live import copied_deployment
 from cli.stored import run_json
 from support.queues.deployment import Deployment

@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 
 from ciphermq.cli.main import run
-from ciphermq.client.identity import enrol
-from ciphermq.client.identity.identity import Identity
 from ciphermq.crypto.pki.verify import key_sha256
+from ciphermq.identity import enrol
+from ciphermq.identity.identity import Identity
 from ciphermq.protocol import keyrecord
 from cli.live import copied_deployment
 from cli.stored import run_json

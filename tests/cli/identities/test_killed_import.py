@@ -11,8 +11,8 @@ import pytest
 
 from ciphermq._common import disk
 from ciphermq.cli.main import run
-from ciphermq.client.identity import enrol, lookup
 from ciphermq.errors import IdentityNotFound
+from ciphermq.identity import enrol, lookup
 from support.queues.clients import deployment, template
 from support.queues.deployment import Deployment
 
@@ -24,7 +24,7 @@ __all__ = ["deployment", "template"]
 KILLED = """
 import os, sys
 from ciphermq.cli.main import run
-from ciphermq.client.identity import enrol
+from ciphermq.identity import enrol
 check = enrol._check_certificate
 enrol._check_certificate = lambda *given: os.kill(os.getpid(), int(sys.argv[1])) or check(*given)
 run(sys.argv[2:])

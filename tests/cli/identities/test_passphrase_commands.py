@@ -16,13 +16,13 @@ import pytest
 
 from ciphermq._common import disk
 from ciphermq.cli.main import run
-from ciphermq.client.identity.identity import Identity
 from ciphermq.crypto import fips
 from ciphermq.crypto.keystore import passphrase
 from ciphermq.crypto.pki import keyfile
 from ciphermq.crypto.pki.authority import Authority
 from ciphermq.deployment import make
 from ciphermq.errors import PassphraseError
+from ciphermq.identity.identity import Identity
 from cli.stored import run_json
 from support.queues.deployment import Deployment, make_deployment, now_ms
 from support.user.pages import DOCS, blocks

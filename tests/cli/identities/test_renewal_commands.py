@@ -11,11 +11,11 @@ import pytest
 
 from ciphermq import sync
 from ciphermq.cli.main import run
-from ciphermq.client.identity import files
 from ciphermq.crypto.keystore.passphrase import CHEAP
 from ciphermq.crypto.pki import dates, names, renewing
 from ciphermq.crypto.pki.authority import Authority
 from ciphermq.crypto.pki.enrolment import Enrolment
+from ciphermq.identity import files
 from ciphermq.testing.processes import free_port
 from support.queues.background import background_broker
 from support.queues.deployment import Deployment, make_deployment, now_ms

@@ -12,11 +12,11 @@ from typing import Any
 import pytest
 
 from ciphermq.cli.main import run
-from ciphermq.client.identity import renewed_mounts
-from ciphermq.client.identity.identity import Identity
 from ciphermq.crypto.pki import names, pem
 from ciphermq.crypto.pki.authority import Authority, CaDirectory, Policy
 from ciphermq.crypto.pki.crl import RevocationList
+from ciphermq.identity import renewed_mounts
+from ciphermq.identity.identity import Identity
 from ciphermq.server.assembly import check_dates
 from ciphermq.server.settings import load_server_settings
 from cli.live import copied_deployment

@@ -19,8 +19,8 @@ import pytest
 from ciphermq import Identity
 from ciphermq.cli.main import run
 from ciphermq.cli.messages import document_run, large_document
-from ciphermq.client.identity.outbox_holds import outbox_holds
 from ciphermq.client.sending.payload_sender import PayloadSender
+from ciphermq.identity.outbox_holds import outbox_holds
 from cli.live import broker, deployment, receive, send
 from cli.stored import run_json
 from support.machine.passing_days import calendar

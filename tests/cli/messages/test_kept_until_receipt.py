@@ -12,7 +12,7 @@ import pytest
 import ciphermq
 from ciphermq._common import clock
 from ciphermq.cli.main import run
-from ciphermq.client.identity.outbox_holds import outbox_holds
+from ciphermq.identity.outbox_holds import outbox_holds
 from ciphermq.server.storage.names import begin_recovery
 from cli.live import broker, deployment, send
 from cli.stored import run_json

@@ -14,7 +14,7 @@ import pytest
 from ciphermq.cli.main import run
 from ciphermq.cli.messages.executing import Command
 from ciphermq.client.environment import load_identity
-from ciphermq.client.identity.files import TokenSettings
+from ciphermq.identity.files import TokenSettings
 from ciphermq.protocol import payload
 from cli.live import broker, deployment, receive, send
 from support.queues.broker import Broker

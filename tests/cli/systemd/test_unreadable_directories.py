@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from ciphermq.cli.systemd import changeable_code, key_search
-from ciphermq.client.identity.files import SETTINGS
+from ciphermq.identity.files import SETTINGS
 from ciphermq.server.settings import load_server_settings
 from ciphermq.testing.processes import free_port
 from support.machine.listings import failing_listing

@@ -11,10 +11,10 @@ from cryptography import x509
 
 from ciphermq import connect
 from ciphermq.client.connection import expired_crl
-from ciphermq.client.identity import enrol, files
 from ciphermq.crypto.pki.authority import REVOCATION_LIST
 from ciphermq.crypto.pki.crl import RevocationList
 from ciphermq.errors import HostUnknown, InternalError, ResourceLimit, TlsFailed, Unavailable
+from ciphermq.identity import enrol, files
 from ciphermq.protocol.cmq2.rules import Role
 from ciphermq.transport.acceptor import ConnectionAcceptor
 from ciphermq.transport.tls_errors import explain

@@ -11,8 +11,8 @@ from ciphermq import Client
 from ciphermq.client.connection import broker_crls, crl_updates
 from ciphermq.client.connection.broker_connection import BrokerConnection
 from ciphermq.client.groups import Groups
-from ciphermq.client.identity import enrol, files
 from ciphermq.errors import ConnectionLost, KeyRecordRevoked, Unavailable, WaitTimeout
+from ciphermq.identity import enrol, files
 from ciphermq.protocol.cmq2.frames import CrlGet
 from client.groups.test_group_log import carol, keys_of
 from client.groups.test_owner_copies import copy_of_alice, dropping

@@ -16,8 +16,8 @@ from typing import NamedTuple
 import pytest
 from msgspec.structs import replace
 
-from ciphermq.client.identity import group_changes
-from ciphermq.client.identity.group_changes import Basis, SigningState, UnconfirmedKey
+from ciphermq.identity import group_changes
+from ciphermq.identity.group_changes import Basis, SigningState, UnconfirmedKey
 from ciphermq.protocol.grouprecord import GroupMember, GroupRecord, WrappedSecret
 from ciphermq.protocol.suites import Suite
 from support.suite.soak import sized

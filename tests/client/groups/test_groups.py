@@ -13,7 +13,6 @@ from cryptography.hazmat.primitives.serialization import Encoding
 from ciphermq import Client, Inbox, Message, Outbox
 from ciphermq._common import limits
 from ciphermq._common.clock import now_ms
-from ciphermq.client.identity import enrol
 from ciphermq.client.receiving.opening import group_keys
 from ciphermq.crypto import fips
 from ciphermq.crypto.pki.authority import REVOCATION_LIST
@@ -33,6 +32,7 @@ from ciphermq.errors import (
     UsageError,
     WaitTimeout,
 )
+from ciphermq.identity import enrol
 from ciphermq.protocol import grouprecord, ids
 from ciphermq.protocol.message import REPLY_HEADER, REQUEST_HEADER
 from ciphermq.protocol.suites import TAG_SIZE, Suite

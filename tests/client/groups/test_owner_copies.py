@@ -8,8 +8,6 @@ from contextlib import AsyncExitStack, contextmanager
 import pytest
 
 from ciphermq import connect
-from ciphermq.client.identity import bundle, enrol
-from ciphermq.client.identity.identity import Identity
 from ciphermq.errors import (
     KeyRecordRevoked,
     KeyRecordRolledBack,
@@ -17,6 +15,8 @@ from ciphermq.errors import (
     UnknownReceiver,
     UsageError,
 )
+from ciphermq.identity import bundle, enrol
+from ciphermq.identity.identity import Identity
 from ciphermq.protocol import grouprecord
 from client.groups.test_group_log import carol, keys_of, refusing
 from support.machine.passing_days import calendar

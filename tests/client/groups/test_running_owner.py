@@ -9,8 +9,8 @@ import pytest
 
 from ciphermq import Client
 from ciphermq.client import groups
-from ciphermq.client.identity import enrol
 from ciphermq.errors import KeyRecordRevoked
+from ciphermq.identity import enrol
 from ciphermq.protocol import grouprecord
 from ciphermq.protocol.grouprecord import GroupRecord
 from support.queues.broker import Broker

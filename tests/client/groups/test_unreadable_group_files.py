@@ -11,8 +11,8 @@ import pytest
 
 from ciphermq import connect
 from ciphermq._common import disk
-from ciphermq.client.identity.group_log import GroupLog
 from ciphermq.errors import IdentityError, KeyRecordRolledBack, Unavailable
+from ciphermq.identity.group_log import GroupLog
 from support.queues.deployment import now_ms
 from support.queues.retries import without_retries
 from support.waiting import until_async

@@ -8,7 +8,6 @@ import pytest
 
 from ciphermq import Inbox, Receipts
 from ciphermq._common.clock import now_ms
-from ciphermq.client.database.operations import Sql
 from ciphermq.client.outbox import capacity, marks
 from ciphermq.client.outbox.base import store_of
 from ciphermq.client.outbox.relay import overdue
@@ -16,6 +15,7 @@ from ciphermq.client.outbox.relay.relay_operations import OutboxTables
 from ciphermq.client.outbox.relay.sealed_batches import BatchToStore
 from ciphermq.client.outbox.resending import Evidence
 from ciphermq.client.sending.sealing import Route
+from ciphermq.database.operations import Sql
 from ciphermq.service.setup_warnings import _silent_peers
 from support.sql.outboxes import Worker, make_outbox
 from support.waiting import until_async

@@ -11,11 +11,11 @@ import pytest
 from ciphermq import Identity, Receipts
 from ciphermq._common.clock import now_ms
 from ciphermq.cli.main import run
-from ciphermq.client.identity import enrol
 from ciphermq.client.outbox import stalls
 from ciphermq.client.outbox.relay import monitoring
 from ciphermq.client.outbox.relay.monitoring import RelayMonitor
 from ciphermq.client.outbox.status import read_status
+from ciphermq.identity import enrol
 from ciphermq.protocol import ids
 from support.sql.outboxes import make_outbox
 from support.waiting import until_async

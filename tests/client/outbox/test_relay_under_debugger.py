@@ -13,7 +13,7 @@ import pytest
 
 from ciphermq import Outbox
 from ciphermq._common.process import debugger
-from ciphermq.client.sqlite.store import SqliteStore
+from ciphermq.database.sqlite.store import SqliteStore
 from support.waiting import until_async
 
 pytestmark = pytest.mark.extended

@@ -7,8 +7,9 @@ from contextlib import closing
 
 import pytest
 
-from ciphermq.client.database.connection import OwnConnection
-from ciphermq.client.database.operations import (
+from ciphermq.client.outbox.sqlite.sqlite_statements import perform_on
+from ciphermq.database.connection import OwnConnection
+from ciphermq.database.operations import (
     ArraySql,
     CountedWrite,
     FindTable,
@@ -19,9 +20,8 @@ from ciphermq.client.database.operations import (
     Rows,
     Sql,
 )
-from ciphermq.client.database.schema import TableSet
-from ciphermq.client.outbox.sqlite.sqlite_statements import perform_on
-from ciphermq.client.sqlite.store import SqliteStore
+from ciphermq.database.schema import TableSet
+from ciphermq.database.sqlite.store import SqliteStore
 from ciphermq.errors import StoreError
 
 TABLE = "CREATE TABLE ciphermq_notes (seq {} PRIMARY KEY, n bigint UNIQUE)"

@@ -8,8 +8,8 @@ import pytest
 
 from ciphermq import Client
 from ciphermq._common.clock import now_ms
-from ciphermq.client.identity.mounted_trust import MountedTrust
-from ciphermq.client.identity.trust import TrustFile
+from ciphermq.identity.mounted_trust import MountedTrust
+from ciphermq.identity.trust import TrustFile
 from support.queues.broker import TIMEOUT
 from support.queues.clients import Join
 from support.queues.deployment import Deployment

@@ -9,7 +9,6 @@ from pathlib import Path
 
 import pytest
 
-from ciphermq.client.identity.trust import TrustFile
 from ciphermq.crypto import key_records
 from ciphermq.crypto.key_records import VerifiedRecord
 from ciphermq.crypto.pki.crl import RevocationList
@@ -21,6 +20,7 @@ from ciphermq.errors import (
     RevocationListStale,
     StoreError,
 )
+from ciphermq.identity.trust import TrustFile
 from support.security.sealing import DAY_MS, NOW_MS, MemoryAuthority, Party
 
 OURS = MemoryAuthority()

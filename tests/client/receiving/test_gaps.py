@@ -20,13 +20,13 @@ from msgspec.structs import replace
 from ciphermq import Client, Inbox, MessageGap, Outbox, PostgresInbox, Receiver, sync
 from ciphermq._common import limits
 from ciphermq._common.clock import now_ms
-from ciphermq.client.identity.files import IdentitySettings
 from ciphermq.client.receiving import gaps as gap_watch
 from ciphermq.client.receiving import seen_numbers
 from ciphermq.client.receiving.consuming import queue_evidence
 from ciphermq.client.receiving.consuming.deliveries import ConsumerDeliveries
 from ciphermq.client.receiving.consuming.queue_evidence import QueueEvidence
 from ciphermq.errors import BadRequest, ConnectionLost, Unroutable, UsageError
+from ciphermq.identity.files import IdentitySettings
 from ciphermq.protocol import ids, spans
 from ciphermq.protocol.body import MAX_HEADERS
 from ciphermq.protocol.numbering import Numbering, Run, new_stream

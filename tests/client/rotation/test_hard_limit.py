@@ -20,14 +20,14 @@ import pytest
 from ciphermq import Identity, Outbox, Service, connect
 from ciphermq._common import disk
 from ciphermq._common.clock import now_ms
-from ciphermq.client.identity import files, outbox_holds
-from ciphermq.client.identity.seed_file import first_day, read_seeds
 from ciphermq.client.rotation import hard_limit
 from ciphermq.client.rotation.hard_limit import HardLimit
 from ciphermq.client.rotation.retention import KeyRetention
 from ciphermq.crypto.keystore.files import FileOpener
 from ciphermq.crypto.keystore.seeds import KeySeed
 from ciphermq.errors import ClockWrong
+from ciphermq.identity import files, outbox_holds
+from ciphermq.identity.seed_file import first_day, read_seeds
 from support.machine.listings import failing_listing
 from support.machine.passing_days import HOUR, Calendar, calendar
 from support.queues.broker import Broker

@@ -16,15 +16,15 @@ from hypothesis import strategies as st
 
 from ciphermq._common import disk
 from ciphermq._common.clock import now_ms
-from ciphermq.client.identity import bundle, enrol, tokens
-from ciphermq.client.identity.directory import IdentityDirectory
-from ciphermq.client.identity.files import IdentitySettings
-from ciphermq.client.identity.identity import Identity, read_secret
-from ciphermq.client.identity.scheduled_keys import ScheduledKeys
-from ciphermq.client.identity.seed_file import read_seeds
 from ciphermq.crypto.keystore.passphrase import CHEAP
 from ciphermq.crypto.pki.dates import DAY_MS
 from ciphermq.errors import ConfigError, IdentityError, PassphraseError
+from ciphermq.identity import bundle, enrol, tokens
+from ciphermq.identity.directory import IdentityDirectory
+from ciphermq.identity.files import IdentitySettings
+from ciphermq.identity.identity import Identity, read_secret
+from ciphermq.identity.scheduled_keys import ScheduledKeys
+from ciphermq.identity.seed_file import read_seeds
 from ciphermq.protocol import keyrecord
 from support.queues.deployment import Deployment
 from support.security.scheduled import schedule

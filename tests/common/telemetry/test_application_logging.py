@@ -12,7 +12,7 @@ from django.views.debug import ExceptionReporter
 
 from ciphermq._common import background
 from ciphermq._common.telemetry import get_logger
-from ciphermq.client.database.failures import causes
+from ciphermq.database.failures import causes
 from support.sql.databases import django_connection
 
 log = get_logger("example")

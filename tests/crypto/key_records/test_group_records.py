@@ -10,7 +10,6 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from ciphermq._common import limits
-from ciphermq.client.identity.trust import TrustFile
 from ciphermq.crypto import group_records
 from ciphermq.crypto.group_records import VerifiedGroup
 from ciphermq.crypto.keystore import keys
@@ -28,6 +27,7 @@ from ciphermq.errors import (
     KeyRecordRolledBack,
     KeyRecordSwapped,
 )
+from ciphermq.identity.trust import TrustFile
 from ciphermq.protocol import grouprecord
 from ciphermq.protocol.grouprecord import WrappedSecret
 from ciphermq.protocol.suites import Suite

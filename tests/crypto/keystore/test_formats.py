@@ -16,9 +16,9 @@ from cryptography.hazmat.primitives.serialization import (
     pkcs12,
 )
 
-from ciphermq.client.identity import bundle
 from ciphermq.crypto.pki import keyfile
 from ciphermq.errors import CertificateError, IdentityError
+from ciphermq.identity import bundle
 from ciphermq.transport import tls
 from support.queues.deployment import Deployment, make_deployment
 

@@ -18,9 +18,6 @@ from pkcs11 import Attribute, KeyType, ObjectClass, exceptions
 
 from ciphermq import hsm as functions
 from ciphermq.cli.main import run
-from ciphermq.client.identity import enrol
-from ciphermq.client.identity.files import IdentitySettings
-from ciphermq.client.identity.identity import Identity
 from ciphermq.crypto.keystore.pkcs11 import library, objects, wrapping
 from ciphermq.crypto.keystore.pkcs11.opener import TokenOpener
 from ciphermq.crypto.keystore.pkcs11.pin import Pin
@@ -33,6 +30,9 @@ from ciphermq.errors import (
     TokenKeyUnclear,
     UsageError,
 )
+from ciphermq.identity import enrol
+from ciphermq.identity.files import IdentitySettings
+from ciphermq.identity.identity import Identity
 from crypto.keystore.test_token import opens
 from crypto.keystore.test_token_of_others import certify
 from support.released import RELEASE_B3, environment, source_of

@@ -18,14 +18,14 @@ import pytest
 import ciphermq
 from ciphermq import hsm
 from ciphermq.cli.main import run
-from ciphermq.client.identity.files import IdentitySettings
-from ciphermq.client.identity.identity import Identity
 from ciphermq.crypto.keystore.pkcs11.address import TokenAddress
 from ciphermq.crypto.keystore.pkcs11.opener import TokenOpener
 from ciphermq.crypto.keystore.pkcs11.pin import Pin
 from ciphermq.crypto.keystore.pkcs11.session import ModuleThread, thread_of
 from ciphermq.crypto.keystore.pkcs11.token import Token
 from ciphermq.errors import PinError, TokenAway, TokenError, TokenKeyUnclear
+from ciphermq.identity.files import IdentitySettings
+from ciphermq.identity.identity import Identity
 from ciphermq.server.catalog.configured import configured_catalog
 from ciphermq.server.settings import load_server_settings
 from cli.live import broker, deployment

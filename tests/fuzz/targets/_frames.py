@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
-from ciphermq._common.audit.entries import TrailHead
+from ciphermq.audit.entries import TrailHead
 from ciphermq.protocol.cmq2 import codec, frames
 from ciphermq.protocol.topology import DeadInfo, DeadPart
 

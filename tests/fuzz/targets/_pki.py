@@ -19,11 +19,11 @@ from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ec
 
 from ciphermq._common import clock, limits
-from ciphermq.client.identity import files
-from ciphermq.client.identity.identity import Identity
-from ciphermq.client.identity.sealing_keys import SealingKeys
 from ciphermq.crypto.keystore.files import FileOpener
 from ciphermq.crypto.pki import keyfile, names, pem, profiles
+from ciphermq.identity import files
+from ciphermq.identity.identity import Identity
+from ciphermq.identity.sealing_keys import SealingKeys
 from ciphermq.protocol.suites import Suite
 from fuzz.inputs import der
 from support.security.sealing import DAY_MS, NOW_MS, DeterministicSigner, Party

@@ -22,19 +22,6 @@ from cryptography.hazmat.primitives.serialization import Encoding
 
 from ciphermq._common.decoding import UNDECODABLE
 from ciphermq.cli.identities import rotation as cli_rotation
-from ciphermq.client.identity import bundle, enrol, files, pem_files, seed_file, view
-from ciphermq.client.identity.bundle import Bundle
-from ciphermq.client.identity.directory import STATE_VARIABLE, IdentityDirectory
-from ciphermq.client.identity.files import (
-    IdentitySettings,
-    RotationSettings,
-    TokenSettings,
-    V1IdentitySettings,
-)
-from ciphermq.client.identity.identity import Identity
-from ciphermq.client.identity.sealing_keys import SealingKeysState
-from ciphermq.client.identity.seed_file import HeldSeed
-from ciphermq.client.identity.trust import KnownClient, TrustContent
 from ciphermq.crypto import group_records, key_records
 from ciphermq.crypto.keystore import files as key_files
 from ciphermq.crypto.keystore import formats, passphrase
@@ -44,6 +31,19 @@ from ciphermq.crypto.pki import authority, crl_file, names
 from ciphermq.crypto.pki.verify import key_sha256
 from ciphermq.crypto.sealing import groups
 from ciphermq.errors import CipherMQError
+from ciphermq.identity import bundle, enrol, files, pem_files, seed_file, view
+from ciphermq.identity.bundle import Bundle
+from ciphermq.identity.directory import STATE_VARIABLE, IdentityDirectory
+from ciphermq.identity.files import (
+    IdentitySettings,
+    RotationSettings,
+    TokenSettings,
+    V1IdentitySettings,
+)
+from ciphermq.identity.identity import Identity
+from ciphermq.identity.sealing_keys import SealingKeysState
+from ciphermq.identity.seed_file import HeldSeed
+from ciphermq.identity.trust import KnownClient, TrustContent
 from ciphermq.protocol import ids
 from ciphermq.protocol.grouprecord import GroupMember, GroupRecord
 from ciphermq.protocol.suites import Suite
@@ -54,19 +54,19 @@ from fuzz.targets import _pki
 from support.security.sealing import DAY_MS, NOW_MS, Party
 
 COVERS = (
-    "ciphermq.client.identity.files",
-    "ciphermq.client.identity.identity",
-    "ciphermq.client.identity.bundle",
-    "ciphermq.client.identity.directory",
-    "ciphermq.client.identity.enrol",
-    "ciphermq.client.identity.group_files",
-    "ciphermq.client.identity.mounted_trust",
-    "ciphermq.client.identity.pem_files",
-    "ciphermq.client.identity.scheduled_keys",
-    "ciphermq.client.identity.sealing_keys",
-    "ciphermq.client.identity.seed_file",
-    "ciphermq.client.identity.trust",
-    "ciphermq.client.identity.view",
+    "ciphermq.identity.files",
+    "ciphermq.identity.identity",
+    "ciphermq.identity.bundle",
+    "ciphermq.identity.directory",
+    "ciphermq.identity.enrol",
+    "ciphermq.identity.group_files",
+    "ciphermq.identity.mounted_trust",
+    "ciphermq.identity.pem_files",
+    "ciphermq.identity.scheduled_keys",
+    "ciphermq.identity.sealing_keys",
+    "ciphermq.identity.seed_file",
+    "ciphermq.identity.trust",
+    "ciphermq.identity.view",
     "ciphermq.crypto.keystore.armour",
     "ciphermq.crypto.keystore.files",
     "ciphermq.crypto.keystore.formats",

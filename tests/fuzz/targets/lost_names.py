@@ -11,7 +11,7 @@ from unittest import mock
 
 import msgspec
 
-from ciphermq._common.audit.trail import NoTrail
+from ciphermq.audit.trail import NoTrail
 from ciphermq.errors import AccessRefused, NotFound
 from ciphermq.protocol.cmq2 import frames
 from ciphermq.server.lost_names import LostNames

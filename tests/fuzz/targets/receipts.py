@@ -8,11 +8,11 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import suppress
 
-from ciphermq.client.identity import files
 from ciphermq.client.outbox.proofs import verify_receipt
 from ciphermq.crypto import receipts
 from ciphermq.crypto.pki.verify import ChainVerifier
 from ciphermq.errors import ReceiptInvalid
+from ciphermq.identity import files
 from ciphermq.protocol import ids, receipt
 from ciphermq.protocol.receipt import Receipt, ranges_of
 from fuzz import inputs

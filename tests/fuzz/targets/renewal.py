@@ -21,8 +21,8 @@ from unittest import mock
 import msgspec
 
 from ciphermq._common import clock
-from ciphermq._common.audit.trail import NoTrail
 from ciphermq._common.decoding import UNDECODABLE
+from ciphermq.audit.trail import NoTrail
 from ciphermq.client.renewal import renewal_agent
 from ciphermq.crypto.pki import authority, names, pem, renewal_request
 from ciphermq.crypto.pki.enrolment import ENROLMENT, Enrolment

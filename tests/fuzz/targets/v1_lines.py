@@ -15,8 +15,8 @@ from collections.abc import Iterator
 
 from nacl import bindings
 
-from ciphermq.client.identity.files import V1IdentitySettings
 from ciphermq.errors import BatchError, KeyRecordMalformed, LocalProtocolError
+from ciphermq.identity.files import V1IdentitySettings
 from ciphermq.protocol.v1_format import PayloadCipher, SessionSeal
 from ciphermq.v1 import keys, seal
 from ciphermq.v1 import message as v1

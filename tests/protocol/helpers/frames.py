@@ -9,7 +9,7 @@ from typing import Any
 import msgspec
 from hypothesis import strategies as st
 
-from ciphermq._common.audit.entries import TrailHead
+from ciphermq.audit.entries import TrailHead
 from ciphermq.protocol.cmq2.frames import ConfirmKind, Frame, FrameType, Hello, MessageRoute
 from ciphermq.protocol.cmq2.machine import Cmq2Machine
 from ciphermq.protocol.cmq2.rules import RULES, Role

@@ -10,7 +10,7 @@ from typing import Any
 from urllib.parse import quote
 
 from ciphermq.amqp.records import export_records
-from ciphermq.client.identity.identity import Identity
+from ciphermq.identity.identity import Identity
 from support.queues.deployment import make_deployment
 from support.rabbit.proxy import Proxy
 from support.rabbit.rabbitmq import Node

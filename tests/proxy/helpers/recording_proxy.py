@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import AsyncGenerator, Mapping
 from pathlib import Path
 
-from ciphermq._common.audit.trail import AuditTrail, NoTrail
+from ciphermq.audit.trail import AuditTrail, NoTrail
 from ciphermq.proxy.changes import Change
 from ciphermq.proxy.model import Configuration, SessionAct, VhostAct
 from ciphermq.proxy.stats.counts import Snapshot, StatTotals

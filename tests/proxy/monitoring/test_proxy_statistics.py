@@ -300,7 +300,7 @@ async def test_a_process_that_cannot_look_at_itself_ends_no_statistics() -> None
 
 @pytest.mark.extended
 async def test_a_scraper_that_stops_reading_is_left(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("ciphermq._common.http.server.HTTP_TIMEOUT", 0.2)
+    monkeypatch.setattr("ciphermq.http.server.HTTP_TIMEOUT", 0.2)
     tally = StatTotals()
     for number in range(8000):
         tally.vhosts[f"vhost {number}"] = Counts()

@@ -64,7 +64,7 @@ async def test_a_revocation_counts_although_the_crl_cant_be_stored(company, monk
     service, stolen = service_of(company), company.deployment.load("eve")
     await service.refresh()
     company.revoke("eve")
-    monkeypatch.setattr("ciphermq.client.identity.identity.store_crl", full_disk)
+    monkeypatch.setattr("ciphermq.identity.identity.store_crl", full_disk)
     refusals = []
     await service.refresh(lambda: refusals.append(service.refusal_of("/", stolen.certificate)))
     assert [refusal.reply for refusal in refusals] == [403]

@@ -17,10 +17,10 @@ from ciphermq import amqp
 from ciphermq._common import clock, disk
 from ciphermq.amqp.records import export_records
 from ciphermq.cli.main import run
-from ciphermq.client.identity import enrol, sealing_keys
-from ciphermq.client.identity.identity import Identity
 from ciphermq.crypto.pki.dates import DAY_MS
 from ciphermq.errors import IdentityError, KeyRecordExpired, RevocationListStale
+from ciphermq.identity import enrol, sealing_keys
+from ciphermq.identity.identity import Identity
 from ciphermq.proxy.model import ConsumeRule, PublishRule, SealingSettings
 from ciphermq.proxy.sealing.service import SealingService
 from ciphermq.testing.processes import free_port

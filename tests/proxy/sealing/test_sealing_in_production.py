@@ -18,8 +18,8 @@ import pytest
 from ciphermq import amqp
 from ciphermq._common import clock
 from ciphermq.cli.main import run
-from ciphermq.client.identity.identity import Identity
 from ciphermq.crypto.pki.dates import DAY_MS
+from ciphermq.identity.identity import Identity
 from ciphermq.testing.processes import free_port
 from support.rabbit.proxy import Proxy
 from support.rabbit.sealed_amqp import Company

@@ -11,8 +11,8 @@ import pytest
 import ciphermq.sync
 from ciphermq import amqp
 from ciphermq.amqp.records import export_records
-from ciphermq.client.identity import files
 from ciphermq.errors import CipherMQError, KeyMissing, SenderNotAllowed, SenderRevoked
+from ciphermq.identity import files
 from ciphermq.proxy.model import SealingSettings
 from ciphermq.proxy.sealing.service import SealingService
 from support.queues.background import background_broker

@@ -12,9 +12,9 @@ from cryptography.hazmat.primitives.serialization import Encoding
 from prometheus_client.parser import text_string_to_metric_families
 
 from ciphermq._common import limits
-from ciphermq.client.identity.files import CERTIFICATE
 from ciphermq.crypto.pki.dates import DAY_MS
 from ciphermq.errors import CatalogError
+from ciphermq.identity.files import CERTIFICATE
 from ciphermq.protocol.cmq2.frames import KeyPut, Status
 from ciphermq.protocol.suites import Suite
 from ciphermq.server.certificates import client_certificates

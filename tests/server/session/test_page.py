@@ -10,9 +10,9 @@ import httpx
 import pytest
 
 from ciphermq._common import limits
-from ciphermq._common.http.logins import HTTP_LOGIN_LIFETIME
-from ciphermq._common.http.site import HTTP_HISTORY_STEP
 from ciphermq.errors import AccessRefused
+from ciphermq.http.logins import HTTP_LOGIN_LIFETIME
+from ciphermq.http.site import HTTP_HISTORY_STEP
 from ciphermq.protocol import bitmap
 from ciphermq.protocol.cmq2.frames import Consume, Declare, Delete, Nack, Page, Pause, PublishFrame
 from ciphermq.protocol.topology import Binding, ExchangeSpec, ExchangeType, QueueSpec

@@ -6,9 +6,9 @@ import sqlite3
 
 import pytest
 
-from ciphermq.client.database import failures
 from ciphermq.client.receiving.calls.handling import HandlerFailure
 from ciphermq.client.receiving.settlements import nack, reject, release
+from ciphermq.database import failures
 from ciphermq.errors import AlreadyDone, BatchTooOld, InboxError, OutboxFull, Requeue
 from ciphermq.protocol.retry_policy import RetryPolicy
 from ciphermq.service.call_slots import NoConnection

@@ -11,7 +11,7 @@ import pytest
 
 from ciphermq import Service
 from ciphermq._common import django_connections
-from ciphermq.client.database.guard import writes_rows
+from ciphermq.database.guard import writes_rows
 from ciphermq.errors import UsageError
 from service.helpers.handler_stacks import STACKS, Stack
 

@@ -8,7 +8,7 @@ from contextlib import AsyncExitStack
 import pytest
 
 from ciphermq import Service
-from ciphermq.client.database.guard import TransactionGuard
+from ciphermq.database.guard import TransactionGuard
 from ciphermq.service.calls import worker
 from service.helpers.handler_stacks import Stack
 from support.queues.call_endings import ENDINGS, TIMEOUT, Calls, without_collection

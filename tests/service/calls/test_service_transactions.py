@@ -208,7 +208,7 @@ LEFT_TO_SOAK = {
     ),
 }
 """For each batch size, the stacks that run only in the soak. The remaining cells cover the same
-branches of `service/` and `client/database/`, and include every stack.
+branches of `service/` and `database/`, and include every stack.
 """
 CELLS = [
     soak_only(name, batch) if name in left else (name, batch)

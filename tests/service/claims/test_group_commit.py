@@ -13,9 +13,9 @@ import pytest
 
 from ciphermq import Service
 from ciphermq._common import clock
-from ciphermq.client.database.operations import Sql, query
 from ciphermq.client.inbox import postgres_tables as inbox_tables
 from ciphermq.client.receiving.acks import DeliveryInfo
+from ciphermq.database.operations import Sql, query
 from ciphermq.errors import DuplicateConflict, InboxError
 from ciphermq.protocol import ids
 from ciphermq.service.attempt_counts import MessageHistory

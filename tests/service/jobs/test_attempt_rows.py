@@ -7,9 +7,9 @@ from types import SimpleNamespace
 import pytest
 
 from ciphermq import Service
-from ciphermq.client.database.operations import query
 from ciphermq.client.outbox import jobs
 from ciphermq.client.receiving.settlements import DISCARD, nack, reject, release
+from ciphermq.database.operations import query
 from ciphermq.protocol import ids
 from ciphermq.service import attempt_counts
 from ciphermq.service.attempt_counts import FURTHER_COPY, CrashIsolation, MessageHistory

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from ciphermq import Message, Service
-from ciphermq.client.database import attempt_rows
+from ciphermq.database import attempt_rows
 from ciphermq.service.claims import table as claim_table
 from ciphermq.service.postgres import claims as postgres_claims
 from support.queues.services import Order, place

@@ -7,12 +7,12 @@ import pytest
 from ciphermq import Receipts, Service
 from ciphermq._common.clock import now_ms
 from ciphermq._common.limits import DAY
-from ciphermq.client.database.operations import query
-from ciphermq.client.identity.files import RotationSettings
 from ciphermq.client.outbox import row_states
 from ciphermq.client.outbox.relay import overdue, parking
 from ciphermq.client.rotation.hard_limit import first_retained
 from ciphermq.crypto.pki.dates import DAY_MS
+from ciphermq.database.operations import query
+from ciphermq.identity.files import RotationSettings
 from support.queues.services import Order, place
 from support.security.scheduled import schedule
 from support.waiting import until

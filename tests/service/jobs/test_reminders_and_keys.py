@@ -12,14 +12,14 @@ from ciphermq import Receipts, Service
 from ciphermq._common.clock import now_ms
 from ciphermq._common.limits import DAY
 from ciphermq.cli.main import run
-from ciphermq.client.database.operations import query
-from ciphermq.client.identity import enrol
-from ciphermq.client.identity.identity import Identity
 from ciphermq.client.outbox import key_usage
 from ciphermq.client.outbox.relay import parking, row_reader, unreadable_rows, upkeep
 from ciphermq.client.sending.sealing import Route
 from ciphermq.crypto.pki import names
 from ciphermq.crypto.pki.dates import DAY_MS
+from ciphermq.database.operations import query
+from ciphermq.identity import enrol
+from ciphermq.identity.identity import Identity
 from support.queues.services import Order, place
 from support.security.scheduled import schedule
 from support.waiting import until

@@ -21,7 +21,7 @@ from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import scoped_session, sessionmaker
 
 from ciphermq import Service
-from ciphermq.client.sqlite.store import SqliteStore
+from ciphermq.database.sqlite.store import SqliteStore
 from ciphermq.errors import StoreError, UsageError
 from ciphermq.service.sqlite import handler_queue
 from ciphermq.testing import InlineBroker

@@ -16,8 +16,8 @@ from sqlalchemy import create_engine, text
 from sqlalchemy.orm import scoped_session, sessionmaker
 
 from ciphermq import Requeue, Service
-from ciphermq.client.sqlite import sqlite_locks
-from ciphermq.client.sqlite.store import SqliteStore
+from ciphermq.database.sqlite import sqlite_locks
+from ciphermq.database.sqlite.store import SqliteStore
 from ciphermq.errors import StoreError
 from ciphermq.service.sqlite import database as sqlite_database
 from support.queues.services import count_of

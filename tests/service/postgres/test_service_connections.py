@@ -14,8 +14,8 @@ import sqlalchemy
 import wrapt
 
 from ciphermq import PostgresInbox, PostgresOutbox, Service
-from ciphermq.client.database.guard import ends_transaction
-from ciphermq.client.database.login import PASSWORD_COMMAND
+from ciphermq.database.guard import ends_transaction
+from ciphermq.database.login import PASSWORD_COMMAND
 from ciphermq.errors import StoreError, UsageError
 from ciphermq.protocol import ids
 from service.helpers.handler_stacks import Stack

@@ -10,11 +10,11 @@ from types import SimpleNamespace
 import pytest
 
 from ciphermq import Service
-from ciphermq.client.database import login
-from ciphermq.client.database.application import ApplicationSide
-from ciphermq.client.database.connection import OwnConnection
-from ciphermq.client.database.operations import query
-from ciphermq.client.database.schema import TableSet
+from ciphermq.database import login
+from ciphermq.database.application import ApplicationSide
+from ciphermq.database.connection import OwnConnection
+from ciphermq.database.operations import query
+from ciphermq.database.schema import TableSet
 from ciphermq.errors import InboxError, StoreError
 from ciphermq.service.call_slots import CallSlots
 from ciphermq.service.postgres import database as postgres

@@ -11,7 +11,7 @@ from types import SimpleNamespace
 import pytest
 
 from ciphermq import Service
-from ciphermq.client.database import shortage
+from ciphermq.database import shortage
 from ciphermq.service import call_slots
 from ciphermq.service.postgres import own_pool
 from service.helpers.handler_stacks import Stack

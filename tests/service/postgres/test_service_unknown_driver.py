@@ -12,8 +12,8 @@ import sqlalchemy
 from sqlalchemy.ext.asyncio import async_sessionmaker, create_async_engine
 
 from ciphermq import PostgresInbox, Service
-from ciphermq.client.database import guard_hooks
-from ciphermq.client.database.private_attributes import WORKING_VERSIONS
+from ciphermq.database import guard_hooks
+from ciphermq.database.private_attributes import WORKING_VERSIONS
 from ciphermq.errors import InboxError
 from support.queues.services import Order
 

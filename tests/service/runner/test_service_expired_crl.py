@@ -10,9 +10,9 @@ import pytest
 from ciphermq import connect
 from ciphermq.client.connection import expired_crl
 from ciphermq.client.connection.backoff import Backoff
-from ciphermq.client.identity import enrol
 from ciphermq.client.renewal.renewal_agent import run_once
 from ciphermq.errors import TlsFailed
+from ciphermq.identity import enrol
 from ciphermq.service.outages import is_temporary
 from support.queues.broker import running_broker
 from support.queues.services import bill, billing_service, invoices

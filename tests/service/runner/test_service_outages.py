@@ -15,13 +15,13 @@ import pytest
 from ciphermq import Service, connect, errors
 from ciphermq._common import limits, system
 from ciphermq.client.connection.backoff import Backoff
-from ciphermq.client.database import login
-from ciphermq.client.database.connection import OwnConnection
-from ciphermq.client.database.operations import query
 from ciphermq.client.inbox.sqlite_store import DurableStore
 from ciphermq.client.outbox.postgres.postgres_tables import TABLES
 from ciphermq.client.outbox.relay import relay
 from ciphermq.client.receiving.calls import handling
+from ciphermq.database import login
+from ciphermq.database.connection import OwnConnection
+from ciphermq.database.operations import query
 from ciphermq.errors import InboxError, StoreError
 from ciphermq.protocol.cmq2.frames import FrameType
 from ciphermq.server.engine.embedded.engine import EmbeddedEngine

@@ -9,9 +9,9 @@ from ciphermq import Service
 from ciphermq._common import limits
 from ciphermq._common.clock import now_ms
 from ciphermq._common.telemetry import outage_log
-from ciphermq.client.identity import enrol
-from ciphermq.client.identity.tokens import TokenPlan
 from ciphermq.deployment import Deployment
+from ciphermq.identity import enrol
+from ciphermq.identity.tokens import TokenPlan
 from ciphermq.service import token_watch
 from support.queues.services import bill, invoices, place
 from support.security.faulty import put_between

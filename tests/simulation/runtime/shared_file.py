@@ -17,7 +17,7 @@ from typing import Final
 from unittest.mock import patch
 
 from ciphermq._common import system
-from ciphermq.client.sqlite.store import SqliteStore
+from ciphermq.database.sqlite.store import SqliteStore
 from ciphermq.service.sqlite import claims, handler_queue
 from simulation.runtime.process import Process, current
 from simulation.runtime.scheduler import Scheduler

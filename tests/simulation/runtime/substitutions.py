@@ -26,10 +26,10 @@ from cryptography import x509
 from ciphermq._common import chance, clock, disk, system
 from ciphermq._common.process import debugger, threads
 from ciphermq.client.receiving.calls import watchdog
-from ciphermq.client.sqlite import store as sqlite_store
 from ciphermq.client.sync import handler_threads
 from ciphermq.client.sync import receiver as blocking_receiver
 from ciphermq.crypto.keystore import signatures
+from ciphermq.database.sqlite import store as sqlite_store
 from ciphermq.service.calls.borrowed_loop import BorrowedLoop
 from ciphermq.transport import keepalive_thread, sockets
 from simulation.runtime.network import Network

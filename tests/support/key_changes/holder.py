@@ -15,8 +15,8 @@ from typing import ClassVar, Final, Protocol
 import pytest
 
 from ciphermq import Identity
-from ciphermq.client.identity import files
-from ciphermq.client.identity.directory import IdentityDirectory
+from ciphermq.identity import files
+from ciphermq.identity.directory import IdentityDirectory
 from support.key_changes.machines import CA, PASSPHRASE, Machines
 from support.user import pages
 from support.waiting import until

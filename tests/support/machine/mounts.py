@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from ciphermq.client.identity import bundle
+from ciphermq.identity import bundle
 
 DATA = "..data"
 _generations = itertools.count()

@@ -18,10 +18,10 @@ from msgspec import structs
 
 from ciphermq import deployment as real
 from ciphermq._common import disk, limits
-from ciphermq.client.identity import enrol
-from ciphermq.client.identity.identity import Identity
 from ciphermq.crypto.keystore.passphrase import CHEAP
 from ciphermq.crypto.pki.authority import REVOCATION_LIST, Authority
+from ciphermq.identity import enrol
+from ciphermq.identity.identity import Identity
 from ciphermq.protocol.suites import Suite
 
 

@@ -21,9 +21,6 @@ from cryptography.hazmat.primitives.serialization import Encoding, load_pem_priv
 from ciphermq import Client
 from ciphermq._common.clock import now_ms
 from ciphermq.cli.main import run
-from ciphermq.client.identity import enrol
-from ciphermq.client.identity.identity import Identity
-from ciphermq.client.identity.tokens import TokenPlan
 from ciphermq.crypto import group_records, key_records
 from ciphermq.crypto.keystore import keys
 from ciphermq.crypto.keystore.files import FileOpener
@@ -34,6 +31,9 @@ from ciphermq.crypto.sealing import derivation
 from ciphermq.crypto.sealing.groups import open_keys
 from ciphermq.crypto.sealing.seal import ReceiverKey, seal
 from ciphermq.errors import CipherMQError, WrapRefused
+from ciphermq.identity import enrol
+from ciphermq.identity.identity import Identity
+from ciphermq.identity.tokens import TokenPlan
 from ciphermq.protocol import envelope, ids
 from ciphermq.protocol.cmq2 import frames
 from ciphermq.protocol.grouprecord import GroupRecord

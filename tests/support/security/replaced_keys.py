@@ -5,10 +5,10 @@ from __future__ import annotations
 import shutil
 from pathlib import Path
 
-from ciphermq.client.identity import enrol
-from ciphermq.client.identity.identity import Identity
 from ciphermq.crypto import current_key
 from ciphermq.crypto.pki.verify import key_sha256
+from ciphermq.identity import enrol
+from ciphermq.identity.identity import Identity
 from support.queues.deployment import Deployment, now_ms
 
 

@@ -6,12 +6,12 @@ from pathlib import Path
 
 from msgspec import structs
 
-from ciphermq.client.identity import files
-from ciphermq.client.identity.files import IdentitySettings, RotationSettings
-from ciphermq.client.identity.sealing_keys import SEEDS
-from ciphermq.client.identity.seed_file import read_seeds
 from ciphermq.crypto.keystore.files import FileOpener
 from ciphermq.crypto.keystore.interface import Opener
+from ciphermq.identity import files
+from ciphermq.identity.files import IdentitySettings, RotationSettings
+from ciphermq.identity.sealing_keys import SEEDS
+from ciphermq.identity.seed_file import read_seeds
 
 
 def schedule(path: Path, **days: int) -> Path:

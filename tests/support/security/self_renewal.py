@@ -11,9 +11,9 @@ from cryptography import x509
 from msgspec import structs
 
 from ciphermq import deployment as real
-from ciphermq.client.identity import files
 from ciphermq.crypto.pki import dates, renewal_request, renewing
 from ciphermq.crypto.pki.enrolment import Enrolment
+from ciphermq.identity import files
 from support.queues.broker import Broker
 from support.queues.deployment import Deployment, make_deployment, now_ms
 

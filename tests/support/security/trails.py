@@ -5,8 +5,8 @@ from __future__ import annotations
 import json
 from pathlib import Path
 
-from ciphermq._common.audit.entries import hash_of
-from ciphermq._common.audit.files import files_in
+from ciphermq.audit.entries import hash_of
+from ciphermq.audit.files import files_in
 
 
 def rewrite(directory: Path, number: int, **members: object) -> None:

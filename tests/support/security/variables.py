@@ -9,9 +9,9 @@ from pathlib import Path
 import pytest
 
 from ciphermq import deployment as real
-from ciphermq.client.identity import variable_value
-from ciphermq.client.identity.variable import SECRET_VARIABLE
 from ciphermq.crypto.pki import renewing
+from ciphermq.identity import variable_value
+from ciphermq.identity.variable import SECRET_VARIABLE
 from support.queues.deployment import Deployment, now_ms
 from support.security.self_renewal import ago, enrolled_deployment, request_of
 

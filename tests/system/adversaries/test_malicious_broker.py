@@ -5,9 +5,8 @@ from __future__ import annotations
 import pytest
 
 from ciphermq import Client
-from ciphermq._common.audit.heads import read_witness
 from ciphermq._common.clock import now_ms
-from ciphermq.client.identity.files import AUDIT_HEADS
+from ciphermq.audit.heads import read_witness
 from ciphermq.crypto.keystore.interface import Signer
 from ciphermq.errors import (
     BadSignature,
@@ -19,6 +18,7 @@ from ciphermq.errors import (
     SenderMismatch,
     UntrustedSender,
 )
+from ciphermq.identity.files import AUDIT_HEADS
 from ciphermq.protocol import envelope, ids
 from ciphermq.protocol.suites import Suite
 from support.queues.broker import Broker

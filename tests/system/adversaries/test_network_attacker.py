@@ -11,8 +11,8 @@ from pathlib import Path
 import pytest
 
 from ciphermq import Client
-from ciphermq.client.identity import files
 from ciphermq.errors import CipherMQError, TlsFailed, TransportError
+from ciphermq.identity import files
 from ciphermq.transport import tls
 from support.queues.broker import Broker
 from support.queues.deployment import Deployment, make_deployment

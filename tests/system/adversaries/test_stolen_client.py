@@ -9,8 +9,8 @@ import pytest
 
 from ciphermq import Client, connect
 from ciphermq._common.clock import now_ms
-from ciphermq.client.identity.identity import Identity
 from ciphermq.errors import AccessRefused, BadSignature, PassphraseError, SenderMismatch
+from ciphermq.identity.identity import Identity
 from support.queues.broker import Broker
 from support.queues.deployment import Deployment
 from support.security.adversary_kit import (

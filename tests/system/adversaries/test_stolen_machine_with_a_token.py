@@ -9,9 +9,9 @@ import pkcs11
 import pytest
 
 from ciphermq import Client
-from ciphermq.client.identity import files
 from ciphermq.crypto.keystore.interface import Signer
 from ciphermq.errors import BadRequest, BadSignature, KeyRecordForged, SenderMayNotSign
+from ciphermq.identity import files
 from ciphermq.protocol.cmq2 import frames
 from support.queues.broker import Broker
 from support.queues.deployment import Deployment

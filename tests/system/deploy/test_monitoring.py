@@ -11,8 +11,8 @@ import httpx
 import pytest
 
 from ciphermq import sync
-from ciphermq._common.http.metrics import full_name, render
 from ciphermq.client.outbox.relay import monitoring as relay
+from ciphermq.http.metrics import full_name, render
 from ciphermq.server.monitoring import metrics as broker
 from ciphermq.server.settings.values import Address
 from ciphermq.service import metrics as service

@@ -14,10 +14,10 @@ from pathlib import Path
 
 import pytest
 
-from ciphermq.client.identity.sealing_keys import SealingKeys
 from ciphermq.crypto import fips
 from ciphermq.crypto.keystore import keys, passphrase
 from ciphermq.errors import AlgorithmNotApproved, ReceiverFault
+from ciphermq.identity.sealing_keys import SealingKeys
 from ciphermq.protocol.suites import Suite
 from ciphermq.testing.processes import free_port
 

@@ -11,10 +11,10 @@ import pytest
 
 from ciphermq import connect
 from ciphermq.cli.broker import archive
-from ciphermq.client.identity import bundle, enrol, files
-from ciphermq.client.identity.identity import Identity
 from ciphermq.crypto.pki import revoked_keys
 from ciphermq.errors import AuthorityError, CipherMQError
+from ciphermq.identity import bundle, enrol, files
+from ciphermq.identity.identity import Identity
 from support.machine.listings import failing_listing
 from support.queues.broker import running_broker
 from support.queues.deployment import make_deployment

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from ciphermq.cli.main import run
-from ciphermq.client.identity import files
+from ciphermq.identity import files
 from ciphermq.testing.processes import CommandProcess, TemporaryDeployment, free_port
 from ciphermq.version import __version__
 from support.machine.faketime import LIBRARY, needs_faketime

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from ciphermq import Client, connect
-from ciphermq.client.identity.identity import Identity
+from ciphermq.identity.identity import Identity
 from ciphermq.protocol.topology import QueueSpec
 from ciphermq.protocol.v1_format import SessionSeal
 from ciphermq.v1.cli.file_lines import FileLines

@@ -99,7 +99,7 @@ def _ask(url: str, what: str, timeout: float, expected: Address | None) -> tuple
     """
     from http.client import HTTPConnection, HTTPException, InvalidURL
 
-    from ciphermq._common.http.origin import BROKER_HEADER
+    from ciphermq.http.origin import BROKER_HEADER
     from ciphermq.transport.sockets import connect_blocking
 
     try:

@@ -111,8 +111,8 @@ def _recover_forgotten_crls(authority: Authority, directories: list[Path]) -> No
     A CA that was restored from a backup doesn't know the CRLs that it has signed since. Its next
     CRL would replace those CRLs, and so undo their revocations.
     """
-    from ciphermq.client.identity import files
     from ciphermq.crypto.pki import crl_file
+    from ciphermq.identity import files
 
     installed: set[bytes] = set()
     for path in directories:
@@ -161,7 +161,7 @@ def check_new_key_is_encrypted(
 
     All key files of an identity share one password, so a new key can't be encrypted on its own.
     """
-    from ciphermq.client.identity import files
+    from ciphermq.identity import files
 
     if not any(exists(path / name) for name in (files.WRAPPED, files.HSM_WRAPPED)):
         passphrases.check_unencrypted_key(
@@ -202,7 +202,7 @@ def write_new(path: Path, data: bytes) -> None:
 
 def describe(path: Path) -> dict[str, Any]:
     """Describe an identity without opening its keys."""
-    from ciphermq.client.identity import view
+    from ciphermq.identity import view
 
     return view.describe(path, now_ms(), _renewed_certificate(path))
 
@@ -213,9 +213,9 @@ def _renewed_certificate(path: Path) -> x509.Certificate | None:
     An identity that runs elsewhere, as from a variable, renews its certificate there. The directory
     on the CA's machine keeps the first certificate, which says nothing about the identity's health.
     """
-    from ciphermq.client.identity.directory import IdentityDirectory
     from ciphermq.crypto.pki import names
     from ciphermq.deployment import Deployment
+    from ciphermq.identity.directory import IdentityDirectory
 
     deployment = Deployment(path.absolute().parent.parent)
     with suppress(CipherMQError, OSError):  # the CA may be elsewhere, or belong to another user

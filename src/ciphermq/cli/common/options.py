@@ -34,7 +34,7 @@ def complete_identities(ctx: typer.Context, incomplete: str) -> list[str]:
 
     This must not print or raise anything.
     """
-    from ciphermq.client.identity import lookup
+    from ciphermq.identity import lookup
 
     # The deployment's directory comes from --home or the environment. A --home after the cursor has
     # no effect, because it has not been parsed yet.

@@ -56,8 +56,8 @@ def of_identity(path: Path, described: Mapping[str, Any]) -> list[Protection]:
 
     The list is empty while the identity has no certificate.
     """
-    from ciphermq.client.identity import files
-    from ciphermq.client.identity.directory import IdentityDirectory
+    from ciphermq.identity import files
+    from ciphermq.identity.directory import IdentityDirectory
     from ciphermq.protocol.suites import Suite
 
     if described["serial"] is None:

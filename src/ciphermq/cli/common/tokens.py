@@ -13,12 +13,12 @@ from ciphermq.cli.common import unused_options
 from ciphermq.errors import PinError, UsageError
 
 if TYPE_CHECKING:
-    from ciphermq.client.identity.files import TokenSettings
-    from ciphermq.client.identity.tokens import TokenPlan
     from ciphermq.crypto.keystore.pkcs11.address import TokenAddress
     from ciphermq.crypto.keystore.pkcs11.pin import Pin
     from ciphermq.crypto.keystore.pkcs11.token import Token
     from ciphermq.crypto.keystore.pkcs11.wrapping import Wrapped
+    from ciphermq.identity.files import TokenSettings
+    from ciphermq.identity.tokens import TokenPlan
     from ciphermq.protocol.suites import Suite
 
 _MODULE_VARIABLE: Final = "CIPHERMQ_PKCS11_MODULE"
@@ -156,8 +156,8 @@ def identity_pin(path: Path, file: Path | None) -> Pin | None:
     Return None if the identity has no token. Also return None if `file` is not given and the
     identity's settings say where to read the PIN, because the identity then reads it itself.
     """
-    from ciphermq.client.identity.files import IdentitySettings
     from ciphermq.crypto.keystore.pkcs11.pin import PROMPT
+    from ciphermq.identity.files import IdentitySettings
 
     settings = IdentitySettings.read(path)
     if settings.token is None:
@@ -218,8 +218,8 @@ def plan(options: TokenOptions, suite: Suite | None) -> TokenPlan | None:
             )
         return None
     # These imports need python-pkcs11, which an identity without a token must not depend on.
-    from ciphermq.client.identity.tokens import TokenPlan
     from ciphermq.crypto.keystore.pkcs11 import discovery
+    from ciphermq.identity.tokens import TokenPlan
 
     only_p256 = f"a key on a token always has the suite {Suite.P256.name}"
     if suite is Suite.MLKEM768_X25519:

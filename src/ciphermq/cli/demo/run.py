@@ -25,7 +25,7 @@ from ciphermq.testing.processes import CommandProcess, TemporaryDeployment, free
 if TYPE_CHECKING:
     from rich.console import Console
 
-    from ciphermq.client.identity.tokens import TokenPlan
+    from ciphermq.identity.tokens import TokenPlan
 
 _SENDER: Final = "alice"
 _RECEIVER: Final = "bob"

@@ -23,7 +23,7 @@ def distribute_crl(deployment: Deployment, authority: CaDirectory) -> tuple[list
 
     Return the places that got the CRL, and the places that did not, each with the reason.
     """
-    from ciphermq.client.identity import enrol
+    from ciphermq.identity import enrol
 
     places, missed = [], []
     try:
@@ -51,8 +51,8 @@ def distribute_crl(deployment: Deployment, authority: CaDirectory) -> tuple[list
 
 def _install_for_broker(directory: Path, crl: RevocationList) -> None:
     """Replace this CA's CRL in the broker's file, and keep the CRLs of other trusted CAs."""
-    from ciphermq.client.identity import files
     from ciphermq.crypto.pki import crl_file, names
+    from ciphermq.identity import files
 
     others = []
     with suppress(CipherMQError, *names.UNREADABLE):  # a damaged file is replaced

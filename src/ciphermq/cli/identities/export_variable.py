@@ -22,7 +22,7 @@ def print_variable(
 
     `file` and `passphrase_file` are the options of an ordinary export, which are refused here.
     """
-    from ciphermq.client.identity import files, lookup, variable, variable_value
+    from ciphermq.identity import files, lookup, variable, variable_value
 
     if file is not None:
         raise UsageError("--variable prints the value, and writes no file: leave out FILE")
@@ -62,8 +62,8 @@ def print_variable(
 
 
 def _warn_of_local_broker(path: Path) -> None:
-    from ciphermq.client.identity.files import IdentitySettings
     from ciphermq.deployment import is_this_machine
+    from ciphermq.identity.files import IdentitySettings
     from ciphermq.transport.address import parse_address, split_url
 
     url = IdentitySettings.read(path).url
@@ -77,9 +77,9 @@ def _warn_of_local_broker(path: Path) -> None:
 
 def _check_enrolled(path: Path, home: Path | None) -> None:
     """Raise `UsageError` if the identity's CA is here, and would not renew its certificate."""
-    from ciphermq.client.identity import files
     from ciphermq.crypto.pki import names
     from ciphermq.deployment import Deployment
+    from ciphermq.identity import files
 
     deployment = Deployment(home_directory(home))
     if not is_dir(deployment.ca):

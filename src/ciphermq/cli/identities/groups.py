@@ -19,7 +19,7 @@ from ciphermq.cli.common.values import DurationParser
 
 if TYPE_CHECKING:
     from ciphermq.client.groups import Groups
-    from ciphermq.client.identity.group_files import GroupFiles
+    from ciphermq.identity.group_files import GroupFiles
     from ciphermq.protocol.grouprecord import GroupRecord
 
 
@@ -203,10 +203,10 @@ def delete(
 
 
 def _files(identity: str | None, home: Path | None) -> GroupFiles:
-    from ciphermq.client.identity import lookup
-    from ciphermq.client.identity.directory import IdentityDirectory
-    from ciphermq.client.identity.files import GROUPS, IdentitySettings
-    from ciphermq.client.identity.group_files import GroupFiles
+    from ciphermq.identity import lookup
+    from ciphermq.identity.directory import IdentityDirectory
+    from ciphermq.identity.files import GROUPS, IdentitySettings
+    from ciphermq.identity.group_files import GroupFiles
 
     path = lookup.find_for_client(identity, home)
     where, owner = IdentityDirectory(path), IdentitySettings.read(path).name

@@ -211,10 +211,10 @@ def wrap(
     A program that uses the file then needs the token and its PIN once at each start. The
     unencrypted bytes may remain in the disk's free space, so encrypt a key before you first use it.
     """
-    from ciphermq.client.identity import files, lookup
-    from ciphermq.client.identity.tokens import wrap_file, wrap_identity
     from ciphermq.crypto.keystore.pkcs11 import discovery
     from ciphermq.crypto.keystore.pkcs11.pin import check_source
+    from ciphermq.identity import files, lookup
+    from ciphermq.identity.tokens import wrap_file, wrap_identity
 
     identity = _target_identity(file, identity, out)
     check_source(pin_source, "--pin-source")
@@ -259,9 +259,9 @@ def unwrap(
     as_json: JsonOption = False,
 ) -> None:
     """Undo `wrap`: decrypt a file, or give an identity's keys a passphrase (or none) again."""
-    from ciphermq.client.identity import lookup
-    from ciphermq.client.identity.tokens import unwrap_file, unwrap_identity
     from ciphermq.crypto.keystore.pkcs11.wrapping import read
+    from ciphermq.identity import lookup
+    from ciphermq.identity.tokens import unwrap_file, unwrap_identity
 
     identity = _target_identity(file, identity, out)
     passphrases.refuse_both(passphrase_file, no_passphrase=no_passphrase)
@@ -301,8 +301,8 @@ def _token_of(
     pin_source: str = "prompt",
 ) -> Token:
     """Open the token of the identity in `path`, or another token if `token` names one."""
-    from ciphermq.client.identity.files import IdentitySettings
-    from ciphermq.client.identity.tokens import open_token
+    from ciphermq.identity.files import IdentitySettings
+    from ciphermq.identity.tokens import open_token
 
     held = IdentitySettings.read(path).token
     if held is None or token not in {None, held.label, held.serial}:

@@ -51,9 +51,9 @@ def add(
     as_json: JsonOption = False,
 ) -> None:
     """Make an identity on the CA's machine, with the certificate and keys that a client needs."""
-    from ciphermq.client.identity import enrol
     from ciphermq.crypto.pki import production
     from ciphermq.deployment import Deployment, prepare_identity
+    from ciphermq.identity import enrol
     from ciphermq.transport.address import parse_url
 
     passphrases.refuse_both(
@@ -143,8 +143,8 @@ def _new_directories(deployment: Deployment, names: list[str]) -> dict[str, Path
 
 def list_(home: HomeOption = None, as_json: JsonOption = False) -> None:
     """List the identities on this machine. If the CA is here, also list its other clients."""
-    from ciphermq.client.identity import lookup
     from ciphermq.deployment import Deployment
+    from ciphermq.identity import lookup
 
     deployment = Deployment(home_directory(home))
     found = [_described(path) for path in lookup.known(deployment.home)]
@@ -182,7 +182,7 @@ def show(
 ) -> None:
     """Show an identity's certificate, keys, dates and protections. Needs no passphrase."""
     from ciphermq.cli.common import protections
-    from ciphermq.client.identity import lookup
+    from ciphermq.identity import lookup
 
     path = lookup.find_for_client(name, home)
     entry = describe(path)
@@ -211,8 +211,8 @@ def _described(path: Path) -> dict[str, Any]:
 
 def _clients_on_other_machines(deployment: Deployment, here: set[str]) -> list[dict[str, Any]]:
     """Return the clients that the CA has certified and whose identities are on other machines."""
-    from ciphermq.client.identity import view
     from ciphermq.crypto.pki import revoke
+    from ciphermq.identity import view
 
     try:
         certified = revoke.standing(deployment.authority())

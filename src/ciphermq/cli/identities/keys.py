@@ -40,9 +40,9 @@ from ciphermq.errors import (
 )
 
 if TYPE_CHECKING:
-    from ciphermq.client.identity.identity import Identity
-    from ciphermq.client.identity.trust import KnownClient
     from ciphermq.crypto.key_records import VerifiedRecord
+    from ciphermq.identity.identity import Identity
+    from ciphermq.identity.trust import KnownClient
 
 
 class RecordExport(Protocol):
@@ -344,7 +344,7 @@ def prune(
     still waits in a queue, as a dead letter or at a sender is lost. The current key is kept. So are
     the keys that `keys schedule` manages, which are deleted automatically.
     """
-    from ciphermq.client.identity import variable
+    from ciphermq.identity import variable
 
     identity = load_identity(access)
     variable.refuse_change(identity.path, "the deletion of its keys")
@@ -368,7 +368,7 @@ def _check_terminal() -> None:
 
 def _warn_if_forgotten(access: ConnectionOptions) -> None:
     """Warn if the identity comes from a variable, and so keeps no change of its trusted keys."""
-    from ciphermq.client.identity import variable
+    from ciphermq.identity import variable
 
     if variable.is_set() and variable.is_unpacked(_own_path(access)):
         print(
@@ -380,14 +380,14 @@ def _warn_if_forgotten(access: ConnectionOptions) -> None:
 
 
 def _own_path(access: ConnectionOptions) -> Any:
-    from ciphermq.client.identity import lookup
+    from ciphermq.identity import lookup
 
     return lookup.find_for_client(access.identity, access.home)
 
 
 def _trust_file(access: ConnectionOptions) -> Any:
-    from ciphermq.client.identity.directory import IdentityDirectory
-    from ciphermq.client.identity.files import IdentitySettings
+    from ciphermq.identity.directory import IdentityDirectory
+    from ciphermq.identity.files import IdentitySettings
 
     path = _own_path(access)
     found = IdentityDirectory(path).trust()
@@ -406,7 +406,7 @@ def _fetch_key_record(access: ConnectionOptions, identity: Identity, name: str) 
 
 
 async def _register(access: ConnectionOptions, identity: Identity) -> None:
-    from ciphermq.client.identity.replaced_keys import later_certificate
+    from ciphermq.identity.replaced_keys import later_certificate
 
     async with connected(access, identity) as client:
         registered = await client.register_key()
@@ -450,7 +450,7 @@ def _trust_fields(known: KnownClient | None) -> dict[str, Any]:
 
 
 def _how(known: KnownClient) -> str:
-    from ciphermq.client.identity.trust import ANY_KEY
+    from ciphermq.identity.trust import ANY_KEY
 
     if known.pin == ANY_KEY:
         return "any key of the dedicated issuer"

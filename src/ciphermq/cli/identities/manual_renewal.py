@@ -26,10 +26,10 @@ from ciphermq.cli.identities.renewal import warn_of_lapsed
 from ciphermq.errors import CipherMQError, Unfinished, UsageError
 
 if TYPE_CHECKING:
-    from ciphermq.client.identity.enrol import RenewedCertificates
     from ciphermq.crypto.pki.authority import Authority, CaDirectory
     from ciphermq.crypto.pki.issued import Issued
     from ciphermq.deployment import Deployment
+    from ciphermq.identity.enrol import RenewedCertificates
 
 
 def renew(
@@ -80,8 +80,8 @@ def renew(
     With several names or --expiring, a failure for one identity doesn't stop the others, and --json
     prints a list.
     """
-    from ciphermq.client.identity import enrol, files
     from ciphermq.deployment import Deployment
+    from ciphermq.identity import enrol, files
 
     deployment, names = Deployment(home_directory(home)), list(dict.fromkeys(name or ()))
     many = expiring or len(name or ()) > 1
@@ -156,8 +156,8 @@ def _check_for_new_key(deployment: Deployment, name: str, passphrase_file: Path 
 
 
 def _is_here(deployment: Deployment, name: str) -> bool:
-    from ciphermq.client.identity import files
     from ciphermq.crypto.pki.names import check_issuable
+    from ciphermq.identity import files
 
     # A client on another machine may have a name that no directory on this system can have.
     if file_names.objection_below(deployment.identities, check_issuable(name)):
@@ -197,7 +197,7 @@ def _file_for(deployment: Deployment, name: str, out: Path | None) -> Path | Non
 def _renew_with_same_key(
     deployment: Deployment, authority: Authority, name: str
 ) -> RenewedCertificates:
-    from ciphermq.client.identity import enrol
+    from ciphermq.identity import enrol
 
     if _is_here(deployment, name):
         return enrol.renew(deployment.identity(name), authority=authority, now_ms=now_ms())
@@ -212,8 +212,8 @@ def _write_and_describe(
     broker: tuple[str, str],
 ) -> dict[str, Any]:
     """Write the certificate to `file`, if that is given, and describe the renewal."""
-    from ciphermq.client.identity import enrol, view
     from ciphermq.crypto.pki import names
+    from ciphermq.identity import enrol, view
 
     certificate = renewed.certificate
     if file is not None:

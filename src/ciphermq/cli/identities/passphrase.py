@@ -64,8 +64,8 @@ def of_identity(
     An old copy of the identity still opens with the old passphrase. If its files may have been
     stolen, make a new identity instead.
     """
-    from ciphermq.client.identity import files, lookup
     from ciphermq.crypto.pki.keyfile import PasswordFile
+    from ciphermq.identity import files, lookup
 
     path = lookup.find_to_change(name, home, "a new passphrase")
     if exists(path / files.HSM_WRAPPED):

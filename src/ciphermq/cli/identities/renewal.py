@@ -150,9 +150,9 @@ def _clients(deployment: Deployment, named: list[str], *, everybody: bool) -> li
 
 
 def _hosts(deployment: Deployment, named: list[str], *, server: bool) -> list[str]:
-    from ciphermq.client.identity import files
     from ciphermq.crypto.pki import names, profiles
     from ciphermq.deployment import SERVER_CERTIFICATE
+    from ciphermq.identity import files
 
     if server:
         if not is_file(deployment.server / SERVER_CERTIFICATE):
@@ -303,7 +303,7 @@ def check_mounts(mounts: Path | None) -> None:
 
 
 def _update_mounts(top: Path, authority: CaDirectory, done: RenewalRun) -> list[Path]:
-    from ciphermq.client.identity import renewed_mounts
+    from ciphermq.identity import renewed_mounts
 
     written = []
     if not (directories := renewed_mounts.directories(top)):

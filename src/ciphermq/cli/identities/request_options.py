@@ -13,7 +13,7 @@ from ciphermq.cli.common import tokens, unused_options
 from ciphermq.cli.common.identities import suite_named
 
 if TYPE_CHECKING:
-    from ciphermq.client.identity.files import IdentitySettings
+    from ciphermq.identity.files import IdentitySettings
 
 _MAKE_ANEW: Final = (
     "Leave out the option to renew the identity as it is. To apply the option, make a new identity "
@@ -28,7 +28,7 @@ _KEY_IN_FILE: Final = (
 
 def check_token(settings: IdentitySettings, options: tokens.TokenOptions, *, new_key: bool) -> None:
     """Raise `UsageError` if `options` ask for a key on a token that won't be on that token."""
-    from ciphermq.client.identity import files
+    from ciphermq.identity import files
 
     name, held = repr(settings.name), settings.token
     is_own_token = held is not None and options.token in {held.label or None, held.serial or None}
@@ -71,8 +71,8 @@ def check_token(settings: IdentitySettings, options: tokens.TokenOptions, *, new
 
 def check_suite(path: Path, settings: IdentitySettings, suite: str | None) -> None:
     """Raise `UsageError` if `suite` is post-quantum, and the identity's own suite is not."""
-    from ciphermq.client.identity import files
     from ciphermq.crypto import fips
+    from ciphermq.identity import files
     from ciphermq.protocol.suites import Suite
 
     asked = suite_named(suite)

@@ -188,8 +188,8 @@ def crl(
 
 def crl_fields(crl: RevocationList) -> dict[str, Any]:
     """Describe a CRL for output."""
-    from ciphermq.client.identity import view
     from ciphermq.crypto.pki import dates
+    from ciphermq.identity import view
 
     return {
         "number": crl.number,
@@ -328,8 +328,8 @@ def _warn(deployment: Deployment, targets: list[RevocationTarget], at: str) -> N
 
 
 def _certificate_fields(serial: int, issued: Issued | None) -> dict[str, Any]:
-    from ciphermq.client.identity import view
     from ciphermq.crypto.pki import names
+    from ciphermq.identity import view
 
     spelt = names.format_serial(serial)
     if issued is None:
@@ -340,8 +340,8 @@ def _certificate_fields(serial: int, issued: Issued | None) -> dict[str, Any]:
 
 
 def _described(each: CertificateStatus) -> dict[str, Any]:
-    from ciphermq.client.identity import view
     from ciphermq.crypto.pki import dates
+    from ciphermq.identity import view
 
     when = each.revoked_ms
     return {

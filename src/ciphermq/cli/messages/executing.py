@@ -23,8 +23,8 @@ from ciphermq._common import limits, system
 from ciphermq.cli.common.output import moment
 
 if TYPE_CHECKING:
-    from ciphermq.client.identity.identity import Identity
     from ciphermq.client.receiving.messages import Message
+    from ciphermq.identity.identity import Identity
 
 _SHELL: Final = "/bin/sh"
 _NOT_IN_NAMES: Final = re.compile(r"[^A-Z0-9]")
@@ -42,7 +42,7 @@ class Command:
     """A shell command that handles messages."""
 
     def __init__(self, text: str, identity: Identity) -> None:
-        from ciphermq.client.identity import variable
+        from ciphermq.identity import variable
 
         self._text = text
         token = identity.settings.token

@@ -28,12 +28,12 @@ from ciphermq.cli.messages.outbox_tidying import shrink
 from ciphermq.cli.messages.outcome_feed import OutcomeFeed, outcome_lines
 from ciphermq.cli.messages.send_run import SendPlan, warn
 from ciphermq.cli.messages.sent_index import SentIndex
-from ciphermq.client.database.operations import Operation, Sql
 from ciphermq.client.outbox import outcomes, row_states
 from ciphermq.client.outbox.base import store_of
 from ciphermq.client.outbox.options import LARGEST_ROW, SendOptions
 from ciphermq.client.outbox.resending import Receipts
 from ciphermq.client.outbox.sqlite.sqlite_outbox import Outbox
+from ciphermq.database.operations import Operation, Sql
 from ciphermq.errors import BatchTooLarge, CipherMQError, OutboxFull, UsageError, WaitTimeout
 from ciphermq.protocol.body import encoded_size
 from ciphermq.protocol.message import OutgoingMessage
@@ -41,8 +41,8 @@ from ciphermq.protocol.message import OutgoingMessage
 if TYPE_CHECKING:
     from ciphermq.cli.messages.input import Input
     from ciphermq.client.client import Client
-    from ciphermq.client.identity.identity import Identity
     from ciphermq.client.outbox.relay.relay import Relay
+    from ciphermq.identity.identity import Identity
 
 _RECEIPTS: Final = Receipts(max_attempts=None)
 """The Outbox's settings. As in a service, a receiver's long outage must not fail any message."""

@@ -42,7 +42,7 @@ class OutboxHints:
 
     def _hide_password(self, address: str) -> None:
         """Keep a password out of the output, which ends up in tickets and logs."""
-        from ciphermq.client.database.address import without_passwords
+        from ciphermq.database.address import without_passwords
 
         if (public := without_passwords(address)) == address:
             return

@@ -7,12 +7,12 @@ from contextlib import suppress
 from typing import Final
 
 from ciphermq._common import limits, system
-from ciphermq.client.identity.identity import Identity
-from ciphermq.client.identity.outbox_holds import hold_file
 from ciphermq.client.outbox import watched_rows
 from ciphermq.client.outbox.base import store_of
 from ciphermq.client.outbox.data_keys import hold_sealing_keys
 from ciphermq.client.outbox.sqlite.sqlite_outbox import Outbox
+from ciphermq.identity.identity import Identity
+from ciphermq.identity.outbox_holds import hold_file
 
 _LEAST_FREE: Final = limits.MIB
 """How many bytes of an Outbox's file must be unused before it is worth rewriting."""

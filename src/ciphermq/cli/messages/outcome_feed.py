@@ -12,12 +12,12 @@ from itertools import chain
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from ciphermq.cli.messages.json_output import JsonOutput, Line
-from ciphermq.client.database.operations import Operation, Sql
 from ciphermq.client.outbox import marks
 from ciphermq.client.outbox.base import store_of
 from ciphermq.client.outbox.order import key_holds
 from ciphermq.client.outbox.outcomes.message_states import MessageState, states
 from ciphermq.client.outbox.outcomes.remainders import decode_bits
+from ciphermq.database.operations import Operation, Sql
 
 if TYPE_CHECKING:
     from ciphermq.client.outbox.sqlite.sqlite_outbox import Outbox

@@ -28,14 +28,14 @@ from cryptography.hazmat.primitives.serialization import Encoding
 from ciphermq._common import limits
 from ciphermq._common.clock import now_ms
 from ciphermq._common.local_variables import holds_secrets
-from ciphermq.client.identity.outbox_holds import write_hold
-from ciphermq.client.identity.scheduled_keys import ScheduledKeys
 from ciphermq.client.outbox.base import store_of
 from ciphermq.client.outbox.data_keys import AddingKey, OpenedKeys
 from ciphermq.crypto.pki.dates import DAY_MS
 from ciphermq.crypto.pki.verify import ChainVerifier
 from ciphermq.crypto.sealing.rows import RowClaims, RowKey
 from ciphermq.errors import CipherMQError, ClockWrong, SenderRevoked, StoreError
+from ciphermq.identity.outbox_holds import write_hold
+from ciphermq.identity.scheduled_keys import ScheduledKeys
 from ciphermq.protocol.envelope import read_header
 
 if TYPE_CHECKING:

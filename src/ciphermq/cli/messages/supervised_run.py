@@ -14,7 +14,7 @@ from ciphermq._common.process.signals import stopping_on_signals
 from ciphermq.errors import ListenFailed, UsageError
 
 if TYPE_CHECKING:
-    from ciphermq.client.identity.identity import Identity
+    from ciphermq.identity.identity import Identity
     from ciphermq.service.service import Service
 
 # ruff: noqa: SLF001 - a service shows its runner only to the commands and to `ciphermq.testing`

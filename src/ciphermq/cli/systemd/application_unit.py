@@ -20,7 +20,7 @@ from ciphermq.cli.systemd import key_search, release_links, units
 from ciphermq.errors import IdentityNotFound, UsageError
 
 if TYPE_CHECKING:
-    from ciphermq.client.identity.directory import IdentityDirectory
+    from ciphermq.identity.directory import IdentityDirectory
 
 _UNIT: Final = """\
 [Unit]
@@ -80,9 +80,9 @@ def make_unit(
     current directory.
     """
     from ciphermq.client.environment import HOME_VARIABLE, IDENTITY_VARIABLE
-    from ciphermq.client.identity.directory import STATE_VARIABLE, IdentityDirectory
-    from ciphermq.client.identity.files import IdentitySettings
     from ciphermq.deployment import ADMINISTRATOR
+    from ciphermq.identity.directory import STATE_VARIABLE, IdentityDirectory
+    from ciphermq.identity.files import IdentitySettings
     from ciphermq.transport.address import parse_url
 
     directory, home = _working_directory(), home.absolute()
@@ -171,7 +171,7 @@ def _foreign_keys(own: IdentityDirectory, user: str) -> list[Path]:
     """Return the directories with other keys that `user` would get along with a mounted identity's
     state directory.
     """
-    from ciphermq.client.identity.files import SEALING
+    from ciphermq.identity.files import SEALING
 
     if not own.mounted:
         return []
@@ -210,7 +210,7 @@ def _find_package(target: str, directory: Path) -> str:
 
 
 def _find_identity(selector: str | None, package: str, home: Path) -> Path:
-    from ciphermq.client.identity import lookup
+    from ciphermq.identity import lookup
 
     try:
         return lookup.find(selector or package, home).absolute()
@@ -243,8 +243,8 @@ def _passphrase(identity: Path, file: Path | None) -> tuple[str, str]:
 
     Both are empty if the identity's keys are not encrypted.
     """
-    from ciphermq.client.identity.files import WRAPPED, IdentitySettings
-    from ciphermq.client.identity.identity import Identity
+    from ciphermq.identity.files import WRAPPED, IdentitySettings
+    from ciphermq.identity.identity import Identity
 
     what = f"the private keys in {identity}"
     if not exists(identity / WRAPPED):

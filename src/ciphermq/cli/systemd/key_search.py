@@ -37,9 +37,9 @@ def key_directories(
 
     `entries` lists a directory, and so decides which errors end the search.
     """
-    from ciphermq.client.identity import files
     from ciphermq.crypto.pki import authority
     from ciphermq.deployment import SERVER_KEY
+    from ciphermq.identity import files
 
     markers = {authority.KEY, files.SETTINGS, files.SEALING}
     if of_brokers:

@@ -12,13 +12,13 @@ from pathlib import Path
 
 import msgspec
 
-from ciphermq._common.audit.entries import TrailHead
-from ciphermq._common.audit.heads import keep_head
 from ciphermq._common.clock import now_ms
 from ciphermq._common.process.process_mark import PerProcess
 from ciphermq._common.process.threads import in_thread
 from ciphermq._common.task_set import TaskSet
 from ciphermq._common.telemetry import get_logger
+from ciphermq.audit.entries import TrailHead
+from ciphermq.audit.heads import keep_head
 from ciphermq.client.connection.broker_connection import BrokerConnection
 from ciphermq.errors import AuditError, CipherMQError
 from ciphermq.protocol.cmq2 import frames

@@ -18,7 +18,6 @@ from ciphermq._common.process.threads import in_thread
 from ciphermq._common.telemetry import get_logger
 from ciphermq.client.connection import broker_crls
 from ciphermq.client.connection.broker_connection import BrokerConnection
-from ciphermq.client.identity.identity import Identity
 from ciphermq.crypto.pki.crl import RevocationList, crl_digest
 from ciphermq.errors import (
     CipherMQError,
@@ -29,6 +28,7 @@ from ciphermq.errors import (
     RevocationListStale,
     StoreError,
 )
+from ciphermq.identity.identity import Identity
 from ciphermq.protocol.body import Messages
 from ciphermq.protocol.cmq2 import frames
 

@@ -19,7 +19,6 @@ from ciphermq._common.telemetry import get_logger
 from ciphermq.client.connection import broker_crls
 from ciphermq.client.connection.reconnect import is_outage
 from ciphermq.client.connection.short_connection import ShortConnection, short_connection
-from ciphermq.client.identity.identity import Identity
 from ciphermq.errors import (
     AccessRefused,
     CipherMQError,
@@ -31,6 +30,7 @@ from ciphermq.errors import (
     TlsFailed,
     WaitTimeout,
 )
+from ciphermq.identity.identity import Identity
 from ciphermq.transport.options import LinkOptions
 from ciphermq.transport.tls_errors import is_own_refusal
 

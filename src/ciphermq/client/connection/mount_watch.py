@@ -9,8 +9,8 @@ from ciphermq._common import limits
 from ciphermq._common.process.threads import in_thread
 from ciphermq._common.telemetry import get_logger
 from ciphermq.client.connection.alerts import ClientAlerts
-from ciphermq.client.identity.identity import Identity
 from ciphermq.errors import CipherMQError
+from ciphermq.identity.identity import Identity
 
 _log = get_logger("client")
 

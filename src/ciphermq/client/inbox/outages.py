@@ -13,9 +13,9 @@ from contextlib import contextmanager
 from typing import Final
 
 from ciphermq._common import clock
-from ciphermq.client.database import failures
-from ciphermq.client.database.connection import OwnConnection
-from ciphermq.client.database.operations import query
+from ciphermq.database import failures
+from ciphermq.database.connection import OwnConnection
+from ciphermq.database.operations import query
 from ciphermq.errors import CipherMQError, InboxError
 
 _RECOVERY: Final = 60.0

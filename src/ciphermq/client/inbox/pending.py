@@ -18,7 +18,7 @@ import msgspec
 from ciphermq.client.receiving.acks import AckFlusher, BatchAcks, DeliveryInfo
 from ciphermq.client.receiving.inbox_base import has_named_queue, queue_of, retry_queue_of
 from ciphermq.client.receiving.messages import Batch
-from ciphermq.client.sqlite.store import SqliteStore
+from ciphermq.database.sqlite.store import SqliteStore
 from ciphermq.errors import DuplicateConflict
 from ciphermq.protocol import bitmap, body, ids
 from ciphermq.protocol.bitmap import Bitmap, Levels

@@ -11,7 +11,6 @@ from typing import Any, Final
 from ciphermq._common import arguments, clock
 from ciphermq._common.quantities import Seconds
 from ciphermq._common.telemetry import get_logger
-from ciphermq.client.database.operations import Operation, Sql
 from ciphermq.client.outbox import outcomes, watched_rejections
 from ciphermq.client.outbox.capacity import IF_SENT, IF_WAITING
 from ciphermq.client.outbox.outcomes import FailedMessages, MessageState
@@ -19,6 +18,7 @@ from ciphermq.client.outbox.recovery import forgetting, lost_messages
 from ciphermq.client.outbox.recovery.lost_messages import ResentMessages
 from ciphermq.client.outbox.status import OutboxStatus, read_status_with_jobs
 from ciphermq.client.outbox.store import AddedRows, OutboxStore
+from ciphermq.database.operations import Operation, Sql
 from ciphermq.errors import UsageError, WaitTimeout
 from ciphermq.protocol import ids
 

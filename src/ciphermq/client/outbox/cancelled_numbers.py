@@ -10,9 +10,9 @@ from __future__ import annotations
 
 from typing import Final
 
-from ciphermq.client.database.operations import Operation, Sql
 from ciphermq.client.outbox import service_tables
 from ciphermq.client.receiving import seen_numbers
+from ciphermq.database.operations import Operation, Sql
 from ciphermq.protocol import spans
 from ciphermq.protocol.bitmap import Bitmap
 

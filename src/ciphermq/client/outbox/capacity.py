@@ -10,12 +10,12 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Any, Final, NamedTuple, Self
 
-from ciphermq.client.database.index_hints import in_index
-from ciphermq.client.database.operations import Operation, Sql
 from ciphermq.client.outbox.order import key_order
 from ciphermq.client.outbox.retained import recovered
 from ciphermq.client.sending.sealing import Route
 from ciphermq.crypto.pki import dates
+from ciphermq.database.index_hints import in_index
+from ciphermq.database.operations import Operation, Sql
 from ciphermq.errors import OutboxFull
 from ciphermq.protocol import ids
 

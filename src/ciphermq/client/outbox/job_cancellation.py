@@ -21,11 +21,11 @@ from __future__ import annotations
 from typing import Final, NamedTuple
 
 from ciphermq._common import clock
-from ciphermq.client.database import attempt_rows
-from ciphermq.client.database.attempt_rows import AttemptRow, AttemptState
-from ciphermq.client.database.operations import CountedWrite, Operation, Sql, for_any, together
 from ciphermq.client.outbox import service_tables
 from ciphermq.client.outbox.order import key_holds
+from ciphermq.database import attempt_rows
+from ciphermq.database.attempt_rows import AttemptRow, AttemptState
+from ciphermq.database.operations import CountedWrite, Operation, Sql, for_any, together
 from ciphermq.protocol import ids
 
 CANCELLED_BY_SERVICE: Final = "the service cancelled this job"

@@ -14,10 +14,10 @@ from collections.abc import Collection
 from typing import Final, NamedTuple
 
 from ciphermq._common import limits
-from ciphermq.client.database.index_hints import and_among
-from ciphermq.client.database.operations import Operation, Sql, for_rows, together
 from ciphermq.client.outbox import marks, row_locks, row_states
 from ciphermq.client.outbox.resending import ReceiptEffect, Receipts, backoff_ms, backoff_sql
+from ciphermq.database.index_hints import and_among
+from ciphermq.database.operations import Operation, Sql, for_rows, together
 from ciphermq.protocol.pause_notice import PauseNotice
 
 _LONGEST_PAUSE_MS: Final = limits.MAX_REQUEUE_DELAY * 1000

@@ -14,10 +14,10 @@ from typing import Final, NamedTuple
 
 from cryptography import x509
 
-from ciphermq.client.database.operations import Operation, Sql
 from ciphermq.client.outbox import marks
 from ciphermq.crypto.pki.crl import RevocationList
 from ciphermq.crypto.pki.revoked_keys import reason_in
+from ciphermq.database.operations import Operation, Sql
 
 # ruff: noqa: S608 - only constants are put into statements
 

@@ -23,13 +23,12 @@ from ciphermq._common.clock import now_ms
 from ciphermq._common.process.threads import in_thread
 from ciphermq._common.telemetry import get_logger
 from ciphermq.client.context import ClientContext
-from ciphermq.client.database.operations import Operation, Sql
-from ciphermq.client.identity.identity import Identity
 from ciphermq.client.outbox import reader_certificates
 from ciphermq.client.outbox.reader_certificates import ReaderCertificate
 from ciphermq.client.sending.sealing import Route, Sealer
 from ciphermq.crypto import key_records
 from ciphermq.crypto.sealing.seal import ReceiverKey
+from ciphermq.database.operations import Operation, Sql
 from ciphermq.errors import (
     KeyRecordError,
     KeyRecordExpired,
@@ -38,6 +37,7 @@ from ciphermq.errors import (
     Unavailable,
     UnknownReceiver,
 )
+from ciphermq.identity.identity import Identity
 from ciphermq.protocol import ids
 from ciphermq.protocol.cmq2 import frames
 

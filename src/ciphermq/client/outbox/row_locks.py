@@ -16,7 +16,7 @@ from __future__ import annotations
 from collections.abc import Collection
 from typing import Final
 
-from ciphermq.client.database.operations import Operation, RowLockSql, Sql
+from ciphermq.database.operations import Operation, RowLockSql, Sql
 
 # ruff: noqa: S608 - only constants and numbers are put into statements
 

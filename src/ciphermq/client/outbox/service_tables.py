@@ -8,8 +8,8 @@ from __future__ import annotations
 
 from typing import Final
 
-from ciphermq.client.database import attempt_rows
-from ciphermq.client.database.operations import FindTable, Operation
+from ciphermq.database import attempt_rows
+from ciphermq.database.operations import FindTable, Operation
 
 ATTEMPTS: Final = attempt_rows.TABLE
 CLAIMS: Final = "ciphermq_claims"

@@ -13,8 +13,8 @@ from typing import Final
 
 from ciphermq._common.clock import now_ms
 from ciphermq._common.telemetry import get_logger
-from ciphermq.client.database.operations import Operation
 from ciphermq.client.outbox import marks
+from ciphermq.database.operations import Operation
 
 OUTBOX_STALL: Final = 30.0  # limit
 """How long a relay waits for the broker to confirm a batch before it reports a stall. A broker's

@@ -11,13 +11,13 @@ from collections.abc import Container, Iterable, Mapping
 from functools import reduce
 from operator import or_
 
-from ciphermq.client.database.operations import Operation, Sql
 from ciphermq.client.outbox import outcomes, rejected_messages, watched_rows
 from ciphermq.client.outbox.order import key_order
 from ciphermq.client.outbox.outcomes.statements import LOCK
 from ciphermq.client.outbox.rejected_messages import RejectedMessage
 from ciphermq.client.outbox.watched_rows import WatchedEntry
 from ciphermq.client.sending.sealing import Route
+from ciphermq.database.operations import Operation, Sql
 from ciphermq.protocol import bitmap, ids
 from ciphermq.protocol.bitmap import Bitmap
 

@@ -28,8 +28,13 @@ from typing import Any, Final, NamedTuple, Self
 
 from ciphermq._common import limits
 from ciphermq._common.telemetry import get_logger
-from ciphermq.client.database.index_hints import in_range
-from ciphermq.client.database.operations import (
+from ciphermq.client.outbox.outcomes.receipt_rules import ReceiptReport
+from ciphermq.client.outbox.outcomes.remainders import decode_bits, encode_bits
+from ciphermq.client.outbox.resending import destinations
+from ciphermq.client.outbox.retained import kept_payloads
+from ciphermq.client.sending.sealing import Route
+from ciphermq.database.index_hints import in_range
+from ciphermq.database.operations import (
     KEEP_GIVEN_SEQ,
     FindTable,
     Operation,
@@ -37,11 +42,6 @@ from ciphermq.client.database.operations import (
     for_rows,
     together,
 )
-from ciphermq.client.outbox.outcomes.receipt_rules import ReceiptReport
-from ciphermq.client.outbox.outcomes.remainders import decode_bits, encode_bits
-from ciphermq.client.outbox.resending import destinations
-from ciphermq.client.outbox.retained import kept_payloads
-from ciphermq.client.sending.sealing import Route
 from ciphermq.protocol import bitmap, ids
 from ciphermq.protocol.bitmap import Bitmap
 from ciphermq.protocol.receipt import Receipt

@@ -1,7 +1,7 @@
 """Fetches the records of clients and groups from the broker, and has them verified.
 
 The broker may be hostile. `ciphermq.crypto.key_records` and `ciphermq.crypto.group_records` verify
-what it sends, and `ciphermq.client.identity.trust` remembers it across runs.
+what it sends, and `ciphermq.identity.trust` remembers it across runs.
 """
 
 from __future__ import annotations
@@ -14,7 +14,6 @@ from ciphermq._common.clock import now_ms
 from ciphermq._common.hints import shell_words
 from ciphermq._common.process.threads import in_thread
 from ciphermq.client.context import ClientContext
-from ciphermq.client.identity import replaced_keys
 from ciphermq.crypto.group_records import VerifiedGroup
 from ciphermq.crypto.key_records import VerifiedRecord
 from ciphermq.errors import (
@@ -24,6 +23,7 @@ from ciphermq.errors import (
     RevocationListStale,
     UnknownReceiver,
 )
+from ciphermq.identity import replaced_keys
 from ciphermq.protocol.cmq2 import frames
 
 

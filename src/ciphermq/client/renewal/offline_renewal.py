@@ -15,10 +15,10 @@ from weakref import WeakKeyDictionary
 from ciphermq._common import clock
 from ciphermq._common.process import greenlets, threads
 from ciphermq.client.environment import URL_VARIABLE
-from ciphermq.client.identity import files, variable
-from ciphermq.client.identity.identity import Identity
 from ciphermq.crypto.pki import dates
 from ciphermq.errors import CertificateError, CipherMQError, ClockWrong
+from ciphermq.identity import files, variable
+from ciphermq.identity.identity import Identity
 from ciphermq.transport.options import LinkOptions
 
 _TIMEOUT: Final = 5.0

@@ -16,12 +16,12 @@ from typing import Final
 from ciphermq._common.clock import now_ms
 from ciphermq._common.telemetry import get_logger
 from ciphermq.client.context import ClientContext
-from ciphermq.client.identity.scheduled_keys import ScheduledKeys
 from ciphermq.client.rotation.waiting import oldest_waiting
 from ciphermq.crypto.pki import dates
 from ciphermq.crypto.pki.dates import DAY_MS
 from ciphermq.crypto.sealing.groups import GroupKey
 from ciphermq.errors import CipherMQError
+from ciphermq.identity.scheduled_keys import ScheduledKeys
 from ciphermq.protocol.grouprecord import GroupRecord
 
 Replaced = Mapping[str, int]

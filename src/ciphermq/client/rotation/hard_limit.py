@@ -23,12 +23,12 @@ from typing import Final, Protocol
 
 from ciphermq._common import clock
 from ciphermq._common.telemetry import OutageLog, get_logger
-from ciphermq.client.identity.files import IdentitySettings
-from ciphermq.client.identity.identity import Identity
-from ciphermq.client.identity.outbox_holds import outbox_holds
-from ciphermq.client.identity.scheduled_keys import ScheduledKeys
 from ciphermq.crypto.pki import dates
 from ciphermq.crypto.pki.dates import DAY_MS
+from ciphermq.identity.files import IdentitySettings
+from ciphermq.identity.identity import Identity
+from ciphermq.identity.outbox_holds import outbox_holds
+from ciphermq.identity.scheduled_keys import ScheduledKeys
 
 EARLY_MS: Final = 3 * 3_600_000
 """A key is due for deletion this long before its retention period ends. The margin is needed

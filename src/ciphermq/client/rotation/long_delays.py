@@ -12,11 +12,11 @@ from collections.abc import Callable, Iterable
 from typing import Final, Protocol
 
 from ciphermq._common import clock
-from ciphermq.client.identity.files import RotationSettings
-from ciphermq.client.identity.identity import Identity
 from ciphermq.crypto.key_records import VerifiedRecord
 from ciphermq.crypto.pki.dates import DAY_MS
 from ciphermq.errors import UsageError
+from ciphermq.identity.files import RotationSettings
+from ciphermq.identity.identity import Identity
 from ciphermq.protocol import ids
 
 _DEFAULT: Final = RotationSettings()

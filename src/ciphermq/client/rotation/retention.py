@@ -26,14 +26,14 @@ from ciphermq._common import clock, limits
 from ciphermq._common.process.threads import in_thread
 from ciphermq._common.telemetry import get_logger
 from ciphermq.client.context import ClientContext
-from ciphermq.client.identity.outbox_holds import outbox_holds
-from ciphermq.client.identity.scheduled_keys import ScheduledKeys
 from ciphermq.client.rotation.group_holds import keys_of_groups
 from ciphermq.client.rotation.hard_limit import EARLY_MS, first_retained, hard_limit_of
 from ciphermq.client.rotation.waiting import oldest_waiting
 from ciphermq.crypto.pki import dates
 from ciphermq.crypto.pki.dates import DAY_MS
 from ciphermq.errors import CipherMQError, ClockWrong, NotFound
+from ciphermq.identity.outbox_holds import outbox_holds
+from ciphermq.identity.scheduled_keys import ScheduledKeys
 from ciphermq.protocol import ids
 from ciphermq.protocol.cmq2 import frames
 

@@ -14,8 +14,8 @@ from dataclasses import dataclass
 from typing import Final
 
 from ciphermq._common import limits
-from ciphermq.client.identity.identity import Identity
 from ciphermq.crypto.pki.crl import RevocationList
+from ciphermq.identity.identity import Identity
 from ciphermq.protocol.body import Body
 
 MAX_FORWARDED_CRL: Final = 8 * limits.KIB

@@ -25,7 +25,7 @@ from ciphermq.proxy.stats.counts import Snapshot
 from ciphermq.proxy.stats.moves import MoveReports
 
 if TYPE_CHECKING:
-    from ciphermq._common.audit.trail import AuditTrail
+    from ciphermq.audit.trail import AuditTrail
 
 
 class ControlledProxy(Protocol):

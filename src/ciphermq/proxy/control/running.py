@@ -14,8 +14,8 @@ import msgspec
 from msgspec import to_builtins
 
 from ciphermq._common import clock
-from ciphermq._common.audit import heads
-from ciphermq._common.audit.trail import NoTrail
+from ciphermq.audit import heads
+from ciphermq.audit.trail import NoTrail
 from ciphermq.errors import ConfigError, ProxyError
 from ciphermq.proxy import changes, config
 from ciphermq.proxy.control import loading

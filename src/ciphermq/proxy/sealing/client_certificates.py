@@ -17,9 +17,9 @@ import asyncio
 from cryptography import x509
 
 from ciphermq._common.telemetry import get_logger
-from ciphermq.client.identity.identity import Identity
 from ciphermq.crypto.pki import names
 from ciphermq.errors import CertificateError
+from ciphermq.identity.identity import Identity
 
 _log = get_logger("proxy.sealing")
 

@@ -25,9 +25,9 @@ from typing import Any, Final
 from ciphermq import deployment
 from ciphermq._common.clock import now_ms
 from ciphermq.amqp.records import export_records
-from ciphermq.client.identity import enrol
-from ciphermq.client.identity.identity import Identity
 from ciphermq.errors import CipherMQError, Unfinished, UsageError
+from ciphermq.identity import enrol
+from ciphermq.identity.identity import Identity
 from ciphermq.testing.processes import LAUNCH, START_TIMEOUT, descendants, free_port
 from ciphermq.testing.rabbitmq import USER, RabbitNode
 

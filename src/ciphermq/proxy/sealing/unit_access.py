@@ -11,10 +11,10 @@ from ciphermq._common import key_service
 from ciphermq._common.local_variables import holds_secrets
 from ciphermq._common.presence import beneath, exists, is_dir, matching_if_permitted
 from ciphermq.cli.systemd import key_search, units
-from ciphermq.client.identity import files
-from ciphermq.client.identity.directory import STATE_VARIABLE, IdentityDirectory
 from ciphermq.crypto.pki import keyfile
 from ciphermq.errors import CipherMQError, PassphraseError
+from ciphermq.identity import files
+from ciphermq.identity.directory import STATE_VARIABLE, IdentityDirectory
 from ciphermq.proxy.model import SealingSettings
 
 _EXPORTED: Final = (b"-----BEGIN CIPHERMQ KEY RECORD", b"-----BEGIN CIPHERMQ GROUP RECORD")

@@ -11,11 +11,11 @@ from http import HTTPStatus
 from typing import TYPE_CHECKING, Final
 
 from ciphermq._common import limits
-from ciphermq._common.http import origin
-from ciphermq._common.http.metrics import MEDIA_TYPE, Family, Values, render
-from ciphermq._common.http.server import HttpServer, Request, Response, text
 from ciphermq._common.telemetry import get_logger
 from ciphermq.errors import CipherMQError, ListenFailed
+from ciphermq.http import origin
+from ciphermq.http.metrics import MEDIA_TYPE, Family, Values, render
+from ciphermq.http.server import HttpServer, Request, Response, text
 from ciphermq.proxy.model import Destination
 from ciphermq.proxy.stats.counts import FIELDS, Counts
 from ciphermq.proxy.stats.page import ProxyPage
@@ -23,7 +23,7 @@ from ciphermq.proxy.stats.sampling import ProxyStatus
 from ciphermq.version import __version__
 
 if TYPE_CHECKING:
-    from ciphermq._common.audit.trail import AuditTrail
+    from ciphermq.audit.trail import AuditTrail
 
 _log = get_logger("proxy.metrics")
 

@@ -10,9 +10,9 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping
 from typing import Any, Final
 
 from ciphermq._common import limits
-from ciphermq._common.http.server import Request, Response
-from ciphermq._common.http.site import History, Site
-from ciphermq._common.http.views import Column, Figure, PageView, Table
+from ciphermq.http.server import Request, Response
+from ciphermq.http.site import History, Site
+from ciphermq.http.views import Column, Figure, PageView, Table
 from ciphermq.proxy.control.rules import ControlledProxy
 from ciphermq.proxy.model import Farm, Target
 from ciphermq.proxy.stats.counts import Counts

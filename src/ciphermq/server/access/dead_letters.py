@@ -13,8 +13,8 @@ from __future__ import annotations
 from functools import lru_cache
 from typing import Final
 
-from ciphermq._common.audit.trail import AuditTrail
 from ciphermq._common.telemetry import get_logger
+from ciphermq.audit.trail import AuditTrail
 from ciphermq.protocol.ids import DEAD_PREFIX
 from ciphermq.protocol.topology import QueueSpec
 from ciphermq.server.access.policy import Access, Action, Resource, ResourceKind

@@ -18,8 +18,8 @@ from pathlib import Path
 from typing import Final
 
 from ciphermq._common import textfile
-from ciphermq._common.audit.trail import AuditTrail, NoTrail
 from ciphermq._common.telemetry import Counters, get_logger
+from ciphermq.audit.trail import AuditTrail, NoTrail
 from ciphermq.errors import ConfigError
 from ciphermq.server.access.narrowing import narrowings
 from ciphermq.server.access.policy import Access, format_rule

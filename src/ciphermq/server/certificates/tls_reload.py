@@ -27,9 +27,9 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-from ciphermq._common.audit.trail import AuditTrail, NoTrail
 from ciphermq._common.clock import SteadyClock
 from ciphermq._common.telemetry import Counters, get_logger
+from ciphermq.audit.trail import AuditTrail, NoTrail
 from ciphermq.crypto.pki import crl_file, crl_merge, dates, names
 from ciphermq.crypto.pki.crl import RevocationList
 from ciphermq.crypto.pki.tls import ignore_dates

@@ -13,15 +13,15 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from ciphermq._common.http import origin
-from ciphermq._common.http.logins import Logins
-from ciphermq._common.http.metrics import MEDIA_TYPE
-from ciphermq._common.http.origin import BROKER_HEADER
-from ciphermq._common.http.server import HttpServer, Request, Response, text
-from ciphermq._common.http.site import Site
 from ciphermq._common.shielding import shield
 from ciphermq._common.telemetry import get_logger
 from ciphermq.errors import ListenFailed, NotFound
+from ciphermq.http import origin
+from ciphermq.http.logins import Logins
+from ciphermq.http.metrics import MEDIA_TYPE
+from ciphermq.http.origin import BROKER_HEADER
+from ciphermq.http.server import HttpServer, Request, Response, text
+from ciphermq.http.site import Site
 from ciphermq.server.access.policy import BROKER, Action
 from ciphermq.server.certificates.client_certificates import ClientCertificates
 from ciphermq.server.certificates.readiness import why_tls_refuses_all

@@ -8,8 +8,8 @@ from typing import Any, Final
 
 from msgspec.structs import replace
 
-from ciphermq._common.http.paging import TableField, paged_table
-from ciphermq._common.http.views import Column, PageView, Table
+from ciphermq.http.paging import TableField, paged_table
+from ciphermq.http.views import Column, PageView, Table
 from ciphermq.protocol.ids import group_owner
 from ciphermq.server.certificates.client_certificates import ClientCertificates, MonitoredClient
 from ciphermq.server.certificates.tls_reload import TlsReloader

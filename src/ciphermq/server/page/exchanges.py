@@ -8,9 +8,9 @@ from operator import attrgetter
 
 from msgspec.structs import replace
 
-from ciphermq._common.http.paging import TableField, paged_table
-from ciphermq._common.http.views import Figure, PageView, Table
 from ciphermq.errors import NotFound
+from ciphermq.http.paging import TableField, paged_table
+from ciphermq.http.views import Figure, PageView, Table
 from ciphermq.protocol.topology import Binding, ExchangeSpec
 from ciphermq.server.engine.interface import Engine
 from ciphermq.server.page.scanning import matching, slices

@@ -7,8 +7,8 @@ from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
 from typing import Final
 
-from ciphermq._common.http.site import History
-from ciphermq._common.http.views import Act, Chart, Figure, MakeView, PageView
+from ciphermq.http.site import History
+from ciphermq.http.views import Act, Chart, Figure, MakeView, PageView
 from ciphermq.protocol.topology import QueueInfo
 from ciphermq.server.certificates.client_certificates import ClientCertificates
 from ciphermq.server.certificates.tls_reload import TlsReloader

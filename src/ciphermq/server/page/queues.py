@@ -9,9 +9,10 @@ from typing import Any, Final
 from msgspec.structs import replace
 
 from ciphermq._common.hints import SENDERS_KEEP_MESSAGES, shell_words
-from ciphermq._common.http.paging import TableField, page_number, paged_table
-from ciphermq._common.http.site import History
-from ciphermq._common.http.views import (
+from ciphermq.errors import CipherMQError, NotFound
+from ciphermq.http.paging import TableField, page_number, paged_table
+from ciphermq.http.site import History
+from ciphermq.http.views import (
     Chart,
     Column,
     Figure,
@@ -21,7 +22,6 @@ from ciphermq._common.http.views import (
     Paging,
     Table,
 )
-from ciphermq.errors import CipherMQError, NotFound
 from ciphermq.protocol import bitmap
 from ciphermq.protocol.cmq2.frames import Pause, Purge, Redrive, Request
 from ciphermq.protocol.ids import DEAD_PREFIX, message_id, receipt_queue_owner

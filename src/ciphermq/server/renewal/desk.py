@@ -8,8 +8,8 @@ from typing import Final
 
 from cryptography import x509
 
-from ciphermq._common.audit.trail import AuditTrail
 from ciphermq._common.telemetry import get_logger
+from ciphermq.audit.trail import AuditTrail
 from ciphermq.crypto.pki import dates, names
 from ciphermq.crypto.pki.renewal_request import (
     RenewalRequest,

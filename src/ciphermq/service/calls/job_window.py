@@ -36,10 +36,10 @@ from ciphermq._common.background import surviving
 from ciphermq._common.process import threads
 from ciphermq._common.telemetry import get_logger
 from ciphermq.client.connection.backoff import Backoff
-from ciphermq.client.database import failures
 from ciphermq.client.receiving.calls.call import HandlerCall
 from ciphermq.client.receiving.inbox_base import TransactionWork
 from ciphermq.client.receiving.messages import Message
+from ciphermq.database import failures
 from ciphermq.errors import InboxError
 from ciphermq.protocol import ids
 from ciphermq.service.calls.admission import CallAdmission

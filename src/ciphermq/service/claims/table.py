@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from typing import Final, NamedTuple
 
 from ciphermq._common import limits
-from ciphermq.client.database.operations import Operation, Sql
+from ciphermq.database.operations import Operation, Sql
 
 SERVICE_CLAIM: Final = 45.0  # limit
 """How long the claim (lease) on a message that is handled with `transaction=False` lasts without a

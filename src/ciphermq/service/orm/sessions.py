@@ -23,8 +23,8 @@ from importlib import import_module
 from types import TracebackType
 from typing import Any, Final, Self
 
-from ciphermq.client.sqlite import sqlite_locks
-from ciphermq.client.sqlite.store import begin_as_a_write_would
+from ciphermq.database.sqlite import sqlite_locks
+from ciphermq.database.sqlite.store import begin_as_a_write_would
 from ciphermq.service import outside_writes
 from ciphermq.service.borrowed import Begin, BorrowedConnection, begin_in_postgres
 from ciphermq.service.orm.commit_listeners import CommitListeners, listeners_of

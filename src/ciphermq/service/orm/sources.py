@@ -4,7 +4,7 @@ A service is created at import time, when Django may have no settings yet, and a
 factory has not yet made its engine. Tests may also replace the settings or the engine later. So the
 object is resolved once at the start of each run, and at each use while the service is not running.
 To tell which ORM an object belongs to, we look at the package that defines its class, as
-`client.database.drivers` does.
+`database.drivers` does.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from dataclasses import dataclass, field
 from importlib import import_module
 from typing import Any
 
-from ciphermq.client.database import failures, private_attributes
+from ciphermq.database import failures, private_attributes
 from ciphermq.errors import UsageError
 from ciphermq.service.borrowed import BorrowedConnection, BorrowedDjangoConnection
 from ciphermq.service.orm import flask_apps

@@ -24,8 +24,8 @@ from itertools import islice
 from typing import Any, Final, NoReturn, Self, cast
 from weakref import WeakSet
 
-from ciphermq.client.database import failures
-from ciphermq.client.sqlite import sqlite_wal
+from ciphermq.database import failures
+from ciphermq.database.sqlite import sqlite_wal
 from ciphermq.service.orm.call_locks import note_query, note_writer
 
 _SELECT: Final = re.compile(r"[\s(]*select\b", re.IGNORECASE)

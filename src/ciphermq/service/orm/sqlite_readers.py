@@ -13,7 +13,7 @@ from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 
 from ciphermq.client.receiving.calls.call import HandlerCall
-from ciphermq.client.sqlite import sqlite_locks, sqlite_wal
+from ciphermq.database.sqlite import sqlite_locks, sqlite_wal
 from ciphermq.service.orm.sqlite_cursors import read_ahead_beside
 
 _call: ContextVar[HandlerCall | None] = ContextVar("ciphermq_claimed_call", default=None)

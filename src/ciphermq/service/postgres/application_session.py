@@ -12,9 +12,9 @@ from contextlib import ExitStack, contextmanager
 from typing import Any, Final, NamedTuple
 
 from ciphermq._common import django_connections
-from ciphermq.client.database import failures
-from ciphermq.client.database.operations import Operation, Rows, query
 from ciphermq.client.outbox.postgres.postgres_tables import TABLES
+from ciphermq.database import failures
+from ciphermq.database.operations import Operation, Rows, query
 from ciphermq.errors import CipherMQError, UsageError
 from ciphermq.service.borrowed import APPLICATION
 

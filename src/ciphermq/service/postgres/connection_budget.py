@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any, Final, NamedTuple, Self
 
 from ciphermq._common.telemetry import get_logger
-from ciphermq.client.database.operations import Operation, Sql
+from ciphermq.database.operations import Operation, Sql
 
 _BESIDE_CALLS: Final = 4
 """The most database connections that a service with handlers opens for its own work, in addition to

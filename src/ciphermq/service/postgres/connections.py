@@ -1,7 +1,7 @@
 """Provides a service's PostgreSQL connections, from a URL or the application's pool or engine.
 
 To tell which library a pool or an engine belongs to, we look at the package that defines its class,
-as `client.database.drivers` does.
+as `database.drivers` does.
 """
 
 from __future__ import annotations
@@ -18,9 +18,9 @@ from urllib.parse import quote, urlencode
 
 from ciphermq._common import arguments
 from ciphermq._common.process import forking
-from ciphermq.client.database import failures, private_attributes
-from ciphermq.client.database.engines import engine_of
-from ciphermq.client.database.login import DatabaseLogin
+from ciphermq.database import failures, private_attributes
+from ciphermq.database.engines import engine_of
+from ciphermq.database.login import DatabaseLogin
 from ciphermq.errors import UsageError
 from ciphermq.service import outside_writes
 from ciphermq.service.borrowed import BorrowedConnection

@@ -10,12 +10,12 @@ from __future__ import annotations
 from collections.abc import AsyncIterator
 from functools import cached_property
 
-from ciphermq.client.database.connection import OwnConnection
-from ciphermq.client.database.guard import JoinedWrite
-from ciphermq.client.database.operations import Operation
 from ciphermq.client.inbox import postgres_tables as tables
 from ciphermq.client.inbox.postgres_inbox import PostgresInbox
 from ciphermq.client.receiving.acks import sightings_of
+from ciphermq.database.connection import OwnConnection
+from ciphermq.database.guard import JoinedWrite
+from ciphermq.database.operations import Operation
 from ciphermq.protocol.bitmap import Bitmap
 from ciphermq.service.postgres.time_limits import TimeLimits
 

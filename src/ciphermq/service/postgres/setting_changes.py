@@ -13,7 +13,7 @@ from collections.abc import Iterable
 from functools import lru_cache
 from typing import Final, NamedTuple
 
-from ciphermq.client.database.guard import code_of
+from ciphermq.database.guard import code_of
 
 UNKNOWN: Final = "?"
 """Reported in place of a setting's name if a statement may leave state behind that we can't

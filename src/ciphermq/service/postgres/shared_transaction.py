@@ -11,8 +11,8 @@ from contextlib import AbstractContextManager, asynccontextmanager, contextmanag
 from contextvars import Context, copy_context
 from typing import Any, Final, NamedTuple, Self
 
-from ciphermq.client.database import guard_hooks
-from ciphermq.client.database.operations import Operation, Sql
+from ciphermq.database import guard_hooks
+from ciphermq.database.operations import Operation, Sql
 from ciphermq.service.borrowed import BorrowedConnection
 from ciphermq.service.database import HAS_HOOKS, CannotShare, SharedTransaction
 from ciphermq.service.postgres.setting_changes import UNKNOWN, SettingChanges

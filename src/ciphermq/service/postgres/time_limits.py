@@ -10,8 +10,8 @@ from __future__ import annotations
 
 from typing import Final
 
-from ciphermq.client.database import timeouts
-from ciphermq.client.database.operations import Operation, Sql
+from ciphermq.database import timeouts
+from ciphermq.database.operations import Operation, Sql
 
 _READ: Final = (
     "concat(current_setting('idle_in_transaction_session_timeout'),"

@@ -18,10 +18,10 @@ from typing import Any, Final
 from weakref import WeakSet, ref
 
 from ciphermq._common.telemetry import get_logger
-from ciphermq.client.database import failures
-from ciphermq.client.database.guard import writes_rows
-from ciphermq.client.sqlite import sqlite_locks
-from ciphermq.client.sqlite.store import write_would_begin
+from ciphermq.database import failures
+from ciphermq.database.guard import writes_rows
+from ciphermq.database.sqlite import sqlite_locks
+from ciphermq.database.sqlite.store import write_would_begin
 from ciphermq.errors import UsageError
 from ciphermq.service.orm import flask_apps
 from ciphermq.service.orm.call_locks import forget_writer, note_failed_commit, note_writer

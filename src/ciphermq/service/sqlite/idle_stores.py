@@ -12,7 +12,7 @@ from contextlib import contextmanager
 from typing import Final
 
 from ciphermq._common.process.process_mark import PerProcess
-from ciphermq.client.sqlite.store import SqliteStore
+from ciphermq.database.sqlite.store import SqliteStore
 
 _MOST_IDLE: Final = 4
 """How many idle connections are kept. That is enough for the default `concurrency`."""

@@ -13,7 +13,7 @@ from contextlib import suppress
 from typing import Any, Final
 from weakref import WeakSet
 
-from ciphermq.client.database import failures
+from ciphermq.database import failures
 
 _OPENING_METHODS: Final = ("blobopen", "cursor", "execute")
 

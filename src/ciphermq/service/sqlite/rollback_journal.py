@@ -9,9 +9,9 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Final
 
-from ciphermq.client.database import failures
-from ciphermq.client.sqlite import sqlite_locks, sqlite_wal
-from ciphermq.client.sqlite.store import SqliteStore, path_of
+from ciphermq.database import failures
+from ciphermq.database.sqlite import sqlite_locks, sqlite_wal
+from ciphermq.database.sqlite.store import SqliteStore, path_of
 
 _WRITES_NOTHING: Final = re.compile(r"[\s(]*(select|with|savepoint|release|rollback)\b", re.I)
 """Matches the statements that can write only in ways that `total_changes` counts."""

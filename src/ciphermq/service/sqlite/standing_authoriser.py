@@ -26,7 +26,7 @@ import sqlite3
 from collections.abc import Callable
 from typing import Any, Final
 
-from ciphermq.client.database import failures
+from ciphermq.database import failures
 
 Authoriser = Callable[..., int]
 

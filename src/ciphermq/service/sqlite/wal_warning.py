@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Final
 
 from ciphermq._common.telemetry import get_logger
-from ciphermq.client.sqlite import sqlite_wal
+from ciphermq.database.sqlite import sqlite_wal
 from ciphermq.service.orm import flask_apps
 from ciphermq.service.orm.sources import DjangoSource, OrmSource
 

@@ -9,7 +9,7 @@ from collections.abc import AsyncIterator
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext
 from typing import Any, NoReturn
 
-from ciphermq.client.database import failures
+from ciphermq.database import failures
 from ciphermq.errors import UsageError
 from ciphermq.service.borrowed import BorrowedConnection
 from ciphermq.service.call_slots import CallSlots

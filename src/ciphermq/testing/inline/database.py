@@ -22,9 +22,9 @@ from functools import partial
 from importlib import import_module
 from typing import Any, NamedTuple, cast
 
-from ciphermq.client.database import failures, guard
-from ciphermq.client.database.drivers import AsyncDriver, driver_of
-from ciphermq.client.sqlite.store import SqliteStore, begin_as_a_write_would
+from ciphermq.database import failures, guard
+from ciphermq.database.drivers import AsyncDriver, driver_of
+from ciphermq.database.sqlite.store import SqliteStore, begin_as_a_write_would
 from ciphermq.service import enclosing
 from ciphermq.service.borrowed import BorrowedConnection
 from ciphermq.service.database import ServiceDatabase

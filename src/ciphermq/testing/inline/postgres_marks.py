@@ -16,8 +16,8 @@ from contextlib import closing
 from importlib import import_module
 from typing import Any, Final, Self
 
-from ciphermq.client.database import failures, private_attributes
-from ciphermq.client.database.operations import Operation, Sql
+from ciphermq.database import failures, private_attributes
+from ciphermq.database.operations import Operation, Sql
 from ciphermq.testing.inline.marks import CommitStatus, SendMark
 
 # ruff: noqa: S608 - the statements contain only constants and numbers

@@ -12,11 +12,11 @@ from contextlib import suppress
 from importlib import import_module
 from typing import Any
 
-from ciphermq.client.database import failures, private_attributes
-from ciphermq.client.database.application import ApplicationSide
-from ciphermq.client.database.drivers import driver_of
 from ciphermq.client.outbox.postgres.postgres_tables import TABLES
-from ciphermq.client.sqlite.store import begin_as_a_write_would
+from ciphermq.database import failures, private_attributes
+from ciphermq.database.application import ApplicationSide
+from ciphermq.database.drivers import driver_of
+from ciphermq.database.sqlite.store import begin_as_a_write_would
 from ciphermq.errors import UsageError
 from ciphermq.service.orm.sources import orm_connection, sqlite_connection
 from ciphermq.testing.inline import django_transactions

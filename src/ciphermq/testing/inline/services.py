@@ -10,10 +10,10 @@ from importlib import import_module
 from typing import Any, Final, NamedTuple, cast
 
 from ciphermq._common import arguments, system
-from ciphermq.client.database import failures
 from ciphermq.client.outbox.options import SendOptions
 from ciphermq.client.outbox.outcomes.message_states import MessageCopies, MessageState, state_of
 from ciphermq.client.receiving.calls.handling import check_result
+from ciphermq.database import failures
 from ciphermq.errors import UsageError
 from ciphermq.protocol import ids
 from ciphermq.protocol.message import OutgoingMessage

@@ -14,11 +14,11 @@ from typing import Any, Final
 from ciphermq._common import limits
 from ciphermq._common.process.threads import in_thread
 from ciphermq.client.connection.fetch_cache import FetchCache
-from ciphermq.client.identity.trust import TrustFile
 from ciphermq.errors import (
     KeyNotPinned,
     PinnedKeyChanged,
 )
+from ciphermq.identity.trust import TrustFile
 from ciphermq.v1.keys import fingerprint
 
 V1_KEY_CACHE: Final = 1000  # limit

@@ -18,10 +18,10 @@ from pathlib import Path
 
 from ciphermq._common.hints import shell_words
 from ciphermq._common.presence import exists
-from ciphermq.client.identity.files import V1IdentitySettings
-from ciphermq.client.identity.v1_reader import V1ReaderLoader
 from ciphermq.crypto.keystore.interface import Opener
 from ciphermq.errors import IdentityError
+from ciphermq.identity.files import V1IdentitySettings
+from ciphermq.identity.v1_reader import V1ReaderLoader
 from ciphermq.protocol import body
 from ciphermq.protocol.body import Body, Messages
 from ciphermq.protocol.envelope import MAX_TIME_MS, Buffer

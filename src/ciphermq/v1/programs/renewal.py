@@ -16,8 +16,8 @@ from typing import Final
 from ciphermq._common.presence import is_file
 from ciphermq._common.telemetry import get_logger
 from ciphermq._common.telemetry.outage_log import OutageLog
-from ciphermq.client.identity import files
 from ciphermq.errors import CipherMQError, RevocationListStale
+from ciphermq.identity import files
 from ciphermq.transport.address import SCHEME, format_address
 from ciphermq.v1.client_settings import ClientFile
 
@@ -74,8 +74,8 @@ class _IdentityUpdates:
 
     def __init__(self, file: ClientFile) -> None:
         # Imported here, because the client is slow to import, and files of 1.x don't need it.
-        from ciphermq.client.identity.identity import Identity
         from ciphermq.client.renewal.self_renewal import SelfRenewal
+        from ciphermq.identity.identity import Identity
 
         self._identity = Identity.load(file.tls.client_cert_path.parent)
         _ = self._identity.verifier  # compares the CRL with the newest that was seen

@@ -19,7 +19,6 @@ from ciphermq._common import clock, limits, textfile
 from ciphermq._common.local_variables import holds_secrets
 from ciphermq._common.presence import exists
 from ciphermq._common.telemetry import get_logger
-from ciphermq.client.identity import files
 from ciphermq.crypto.keystore.signatures import FileSigner
 from ciphermq.crypto.pki import crl_file, dates, names
 from ciphermq.crypto.pki.verify import ChainVerifier, SignerInfo
@@ -37,6 +36,7 @@ from ciphermq.errors import (
     SenderRevoked,
     UntrustedSender,
 )
+from ciphermq.identity import files
 from ciphermq.protocol.signedrecord import SignedRecord, SignedRecordKind
 from ciphermq.v1.client_settings import ClientFile
 from ciphermq.v1.signing import records

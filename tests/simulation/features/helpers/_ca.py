@@ -11,8 +11,6 @@ from msgspec import structs
 
 from ciphermq._common import disk
 from ciphermq._common.clock import now_ms
-from ciphermq.client.identity import enrol, files
-from ciphermq.client.identity.trust import TrustFile
 from ciphermq.client.renewal import renewal_agent
 from ciphermq.crypto.pki import crl_file, dates
 from ciphermq.crypto.pki.authority import REVOCATION_LIST
@@ -20,6 +18,8 @@ from ciphermq.crypto.pki.crl import RevocationList
 from ciphermq.crypto.pki.enrolment import Enrolment
 from ciphermq.crypto.pki.verify import key_sha256
 from ciphermq.deployment import DEFAULT_HOSTS, SERVER_CERTIFICATE, renew_server
+from ciphermq.identity import enrol, files
+from ciphermq.identity.trust import TrustFile
 from simulation.runtime.network import ADDRESS
 
 if TYPE_CHECKING:

@@ -9,9 +9,9 @@ from contextlib import asynccontextmanager, suppress
 from functools import cached_property
 from typing import Any, ClassVar, Final
 
-from ciphermq.client.identity.identity import Identity
 from ciphermq.crypto.sealing.seal import ReceiverKey
 from ciphermq.errors import CipherMQError, ConnectionLost
+from ciphermq.identity.identity import Identity
 from ciphermq.protocol import ids
 from ciphermq.protocol.cmq2 import frames
 from ciphermq.protocol.cmq2.frames import Frame

@@ -17,14 +17,14 @@ from typing import Final, NamedTuple
 from msgspec.structs import replace
 
 import ciphermq
-from ciphermq._common.audit import heads
-from ciphermq._common.audit.entries import TrailHead
 from ciphermq._common.clock import now_ms
-from ciphermq.client.identity.files import AUDIT_HEADS
+from ciphermq.audit import heads
+from ciphermq.audit.entries import TrailHead
 from ciphermq.crypto.keystore import keys
 from ciphermq.crypto.keystore.interface import Signer
 from ciphermq.crypto.pki.crl import RevocationList
 from ciphermq.errors import CipherMQError, NotFound
+from ciphermq.identity.files import AUDIT_HEADS
 from ciphermq.protocol import envelope, grouprecord, ids, keyrecord
 from ciphermq.protocol.cmq2.frames import (
     CrlGet,

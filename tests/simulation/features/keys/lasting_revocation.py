@@ -15,9 +15,9 @@ from cryptography import x509
 
 from ciphermq._common.clock import now_ms
 from ciphermq._common.limits import DAY
-from ciphermq.client.identity import files
 from ciphermq.crypto.pki import revoke
 from ciphermq.errors import AuthorityError, CipherMQError
+from ciphermq.identity import files
 from ciphermq.server.engine.embedded import EmbeddedEngine
 from ciphermq.server.server import Server
 from simulation.applications import Application

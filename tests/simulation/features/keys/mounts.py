@@ -14,7 +14,7 @@ from unittest.mock import patch
 import ciphermq
 from ciphermq._common import limits
 from ciphermq._common.clock import now_ms
-from ciphermq.client.identity.directory import IdentityDirectory
+from ciphermq.identity.directory import IdentityDirectory
 from simulation.applications import Application
 from simulation.features import Feature
 from simulation.features.helpers._ca import CaOperator

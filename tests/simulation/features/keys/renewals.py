@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 
 from ciphermq._common.clock import now_ms
-from ciphermq.client.identity import enrol
+from ciphermq.identity import enrol
 from simulation.features import Feature
 
 

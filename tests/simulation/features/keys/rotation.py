@@ -22,10 +22,10 @@ import ciphermq
 from ciphermq._common.clock import now_ms
 from ciphermq._common.limits import DAY
 from ciphermq.client import maintenance
-from ciphermq.client.identity.files import RotationSettings
 from ciphermq.crypto.keystore.interface import Opener
 from ciphermq.crypto.pki.dates import DAY_MS
 from ciphermq.errors import KeyRecordError
+from ciphermq.identity.files import RotationSettings
 from ciphermq.protocol import grouprecord, keyrecord
 from ciphermq.protocol.cmq2.frames import Frame, KeyPut, Ok
 from ciphermq.protocol.envelope import read_header

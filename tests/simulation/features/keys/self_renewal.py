@@ -17,10 +17,10 @@ from msgspec import structs
 
 from ciphermq._common.clock import now_ms
 from ciphermq._common.limits import CLOCK_SKEW, DAY
-from ciphermq.client.identity import files
 from ciphermq.crypto.pki import dates, renewing
 from ciphermq.crypto.pki.renewal_request import due_ms
 from ciphermq.deployment import SERVER_CERTIFICATE
+from ciphermq.identity import files
 from ciphermq.protocol.cmq2.frames import Frame, Ok, RenewalAnswer, RenewalPage
 from ciphermq.server.engine.embedded import EmbeddedEngine
 from ciphermq.server.server import Server

@@ -16,9 +16,9 @@ from unittest.mock import patch
 import ciphermq
 from ciphermq._common import limits
 from ciphermq._common.clock import now_ms
-from ciphermq.client.identity.files import RotationSettings
 from ciphermq.crypto.pki.dates import DAY_MS
 from ciphermq.errors import Refused, TransportError
+from ciphermq.identity.files import RotationSettings
 from simulation.applications import Application
 from simulation.features import Feature
 from simulation.ledger import Ledger

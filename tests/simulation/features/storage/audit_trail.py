@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 
-from ciphermq._common.audit.heads import read_witness
-from ciphermq._common.audit.verify import verify
-from ciphermq.client.identity.files import AUDIT_HEADS
+from ciphermq.audit.heads import read_witness
+from ciphermq.audit.verify import verify
+from ciphermq.identity.files import AUDIT_HEADS
 from simulation.features import Feature
 from simulation.ledger import Ledger
 from simulation.promises import breach_of, with_an_honest_broker

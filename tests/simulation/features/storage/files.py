@@ -15,15 +15,11 @@ from pathlib import Path
 from typing import Any, Final
 
 import ciphermq
-from ciphermq._common.audit.heads import read_witness
-from ciphermq._common.audit.trail import AUDIT_RETRY
-from ciphermq._common.audit.verify import verify
 from ciphermq._common.clock import now_ms
 from ciphermq._common.limits import KIB, MIB
-from ciphermq.client.identity import enrol
-from ciphermq.client.identity.files import AUDIT_HEADS, TRUST
-from ciphermq.client.identity.sealing_keys import KEY_SUFFIX
-from ciphermq.client.identity.trust import TrustFile
+from ciphermq.audit.heads import read_witness
+from ciphermq.audit.trail import AUDIT_RETRY
+from ciphermq.audit.verify import verify
 from ciphermq.errors import (
     CatalogError,
     CipherMQError,
@@ -32,6 +28,10 @@ from ciphermq.errors import (
     StoreError,
     UsageError,
 )
+from ciphermq.identity import enrol
+from ciphermq.identity.files import AUDIT_HEADS, TRUST
+from ciphermq.identity.sealing_keys import KEY_SUFFIX
+from ciphermq.identity.trust import TrustFile
 from ciphermq.server.keys.restored_groups import RESTORED_GROUPS
 from ciphermq.server.settings import load_server_settings
 from simulation.applications import Application, idle

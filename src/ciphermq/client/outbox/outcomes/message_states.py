@@ -11,10 +11,10 @@ from typing import Final, Literal, NamedTuple, Self
 
 import msgspec
 
-from ciphermq.client.database.operations import Operation, Rows, Sql
 from ciphermq.client.outbox import row_states
 from ciphermq.client.outbox.order import key_order
 from ciphermq.client.outbox.outcomes.remainders import decode_bits
+from ciphermq.database.operations import Operation, Rows, Sql
 from ciphermq.protocol import bitmap, ids
 
 # ruff: noqa: S608 - only constants are put into statements

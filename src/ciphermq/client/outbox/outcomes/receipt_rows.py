@@ -9,12 +9,12 @@ from collections.abc import Collection, Iterable
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple, Self
 
-from ciphermq.client.database.operations import Operation, Rows, Sql
 from ciphermq.client.outbox import marks, row_locks
 from ciphermq.client.outbox.order import key_holds
 from ciphermq.client.outbox.outcomes.remainders import decode_bits
 from ciphermq.client.outbox.outcomes.statements import numbers
 from ciphermq.client.outbox.resending import Destination
+from ciphermq.database.operations import Operation, Rows, Sql
 from ciphermq.errors import ReceiptInvalid
 from ciphermq.protocol.bitmap import Bitmap
 from ciphermq.protocol.receipt import parse as parse_receipt

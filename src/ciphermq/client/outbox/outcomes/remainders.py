@@ -9,9 +9,9 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Iterable
 
-from ciphermq.client.database.index_hints import and_among
-from ciphermq.client.database.operations import Operation, Sql, for_any, for_rows, together
 from ciphermq.client.outbox.retained import failed_payloads
+from ciphermq.database.index_hints import and_among
+from ciphermq.database.operations import Operation, Sql, for_any, for_rows, together
 from ciphermq.protocol import ids
 from ciphermq.protocol.bitmap import Bitmap
 

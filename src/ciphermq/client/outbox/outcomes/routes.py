@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any, NamedTuple, Self
 
-from ciphermq.client.database.operations import Operation, Sql
 from ciphermq.client.outbox.resending import Destination
+from ciphermq.database.operations import Operation, Sql
 from ciphermq.errors import UsageError
 
 # ruff: noqa: S608 - only constants are put into statements

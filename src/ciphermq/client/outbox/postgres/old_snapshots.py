@@ -11,8 +11,8 @@ from typing import Any, Final, NamedTuple, Self
 
 from ciphermq._common import clock
 from ciphermq._common.telemetry import get_logger
-from ciphermq.client.database.connection import OwnConnection
-from ciphermq.client.database.operations import query
+from ciphermq.database.connection import OwnConnection
+from ciphermq.database.operations import query
 from ciphermq.errors import StoreError
 
 OUTBOX_SNAPSHOT_CHECK: Final = 30.0  # limit

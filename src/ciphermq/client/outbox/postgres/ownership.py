@@ -15,10 +15,10 @@ from contextlib import suppress
 from pathlib import Path
 
 from ciphermq._common.telemetry import get_logger
-from ciphermq.client.database.operations import Operation, Sql
-from ciphermq.client.identity.identity import Identity
 from ciphermq.client.outbox.store import adding_key
+from ciphermq.database.operations import Operation, Sql
 from ciphermq.errors import BatchError, CipherMQError
+from ciphermq.identity.identity import Identity
 from ciphermq.protocol.envelope import read_header
 
 # ruff: noqa: S608 - PostgreSQL has quoted the schema's name

@@ -11,7 +11,6 @@ from typing import Self
 from ciphermq._common import limits
 from ciphermq._common.clock import from_source
 from ciphermq._common.quantities import Seconds
-from ciphermq.client.identity.identity import Identity
 from ciphermq.client.outbox.base import OutboxBase
 from ciphermq.client.outbox.options import SendOptions
 from ciphermq.client.outbox.order.key_holds import OnReject
@@ -24,6 +23,7 @@ from ciphermq.client.outbox.store import (
 )
 from ciphermq.client.sending.outgoing import outgoing_message
 from ciphermq.errors import UsageError
+from ciphermq.identity.identity import Identity
 from ciphermq.protocol.message import OutgoingMessage, Payload
 
 

@@ -19,9 +19,9 @@ from collections.abc import Callable
 from typing import Final
 
 from ciphermq._common import clock
-from ciphermq.client.database.connection import OwnConnection
-from ciphermq.client.database.operations import Operation, Sql
 from ciphermq.client.outbox import polling
+from ciphermq.database.connection import OwnConnection
+from ciphermq.database.operations import Operation, Sql
 
 OUTBOX_FROZEN_SESSION: Final = 15.0  # limit
 """If a relay freezes while it sleeps, PostgreSQL 14 or later ends its session after this long.

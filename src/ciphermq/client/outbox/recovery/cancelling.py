@@ -12,10 +12,10 @@ from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Final, NamedTuple, Self
 
-from ciphermq.client.database.operations import Operation, Sql
 from ciphermq.client.outbox import outcomes, rejected_messages, watched_rejections
 from ciphermq.client.outbox.order import key_holds, key_order
 from ciphermq.client.outbox.store import OutboxStore
+from ciphermq.database.operations import Operation, Sql
 from ciphermq.errors import NoReceipt, UsageError
 from ciphermq.protocol import bitmap, ids
 from ciphermq.protocol.bitmap import Bitmap

@@ -11,11 +11,11 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import Final
 
 from ciphermq._common import clock, limits
-from ciphermq.client.database.index_hints import and_among, as_filter
-from ciphermq.client.database.operations import Operation, Sql, for_rows
 from ciphermq.client.outbox.order import key_order
 from ciphermq.client.outbox.relay.stored_rows import COLUMNS, StoredRow, WaitingMessages
 from ciphermq.client.outbox.store import RelayDatabase
+from ciphermq.database.index_hints import and_among, as_filter
+from ciphermq.database.operations import Operation, Sql, for_rows
 from ciphermq.protocol import ids
 from ciphermq.protocol.numbering import MAX_RUNS
 

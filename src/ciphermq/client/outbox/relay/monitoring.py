@@ -14,12 +14,12 @@ from typing import Any, Final, Protocol
 
 from ciphermq._common import clock
 from ciphermq._common.clock import now_ms
-from ciphermq._common.http.metrics import Family, Values, render
-from ciphermq._common.http.probes import serving_probes
 from ciphermq._common.process import threads
 from ciphermq.client.outbox.status import OutboxStatus, read_status
 from ciphermq.client.outbox.store import OutboxStore
 from ciphermq.errors import StoreError
+from ciphermq.http.metrics import Family, Values, render
+from ciphermq.http.probes import serving_probes
 
 PREFIX: Final = "ciphermq_outbox_"
 FAMILIES: Final = (

@@ -25,10 +25,6 @@ from collections.abc import Collection
 from typing import Any, Final, NamedTuple, Self
 
 from ciphermq._common import limits
-from ciphermq.client.database.index_hints import first_rows
-from ciphermq.client.database.operations import Operation, Rows, Sql
-from ciphermq.client.identity.files import RotationSettings
-from ciphermq.client.identity.identity import Identity
 from ciphermq.client.outbox import row_locks, row_states
 from ciphermq.client.outbox.outcomes import numbers
 from ciphermq.client.outbox.relay import unreadable_rows
@@ -36,7 +32,11 @@ from ciphermq.client.outbox.relay.unreadable_rows import FailedPage
 from ciphermq.client.rotation.hard_limit import EARLY_MS
 from ciphermq.client.sending.sealing import Route
 from ciphermq.crypto.pki.dates import DAY_MS
+from ciphermq.database.index_hints import first_rows
+from ciphermq.database.operations import Operation, Rows, Sql
 from ciphermq.errors import CipherMQError
+from ciphermq.identity.files import RotationSettings
+from ciphermq.identity.identity import Identity
 from ciphermq.protocol import ids
 
 # ruff: noqa: S608 - only constants and numbers are put into statements

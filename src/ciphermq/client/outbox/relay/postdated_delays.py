@@ -18,8 +18,8 @@ from collections.abc import Mapping
 from typing import Final, NamedTuple
 
 from ciphermq._common import limits
-from ciphermq.client.database.operations import Operation, Sql
 from ciphermq.client.outbox import row_locks
+from ciphermq.database.operations import Operation, Sql
 from ciphermq.errors import BodyRefused
 from ciphermq.protocol import body
 

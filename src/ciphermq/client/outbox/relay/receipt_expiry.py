@@ -18,8 +18,8 @@ from typing import Final
 
 from ciphermq._common import limits
 from ciphermq.client import queue_properties
-from ciphermq.client.database.operations import Operation, Sql
 from ciphermq.client.outbox.relay.relay_receipts import RelayClient
+from ciphermq.database.operations import Operation, Sql
 from ciphermq.errors import CipherMQError, NotFound, PreconditionFailed
 from ciphermq.protocol import ids
 from ciphermq.protocol.cmq2 import frames

@@ -9,7 +9,6 @@ from typing import Final
 
 from ciphermq._common.clock import now_ms
 from ciphermq._common.telemetry import get_logger
-from ciphermq.client.database.operations import Operation
 from ciphermq.client.outbox import watched_rows
 from ciphermq.client.outbox.relay import receipt_expiry
 from ciphermq.client.outbox.relay.relay_parts import RelayParts
@@ -18,6 +17,7 @@ from ciphermq.client.outbox.resending import Receipts, ResendSchedule
 from ciphermq.client.outbox.sqlite.sqlite_store import BULK_PAUSE
 from ciphermq.client.outbox.watched_rows import WatchedEntry, WatchedTotals
 from ciphermq.client.sending.sealing import Route
+from ciphermq.database.operations import Operation
 from ciphermq.errors import CipherMQError
 from ciphermq.protocol import ids
 from ciphermq.protocol.cmq2 import frames

@@ -15,10 +15,10 @@ from typing import Any, Final, NamedTuple, Self
 import msgspec
 
 from ciphermq._common.clock import now_ms
-from ciphermq.client.database.operations import Operation, Rows, Sql, for_rows
 from ciphermq.client.outbox import marks
 from ciphermq.client.outbox.outcomes import numbers
 from ciphermq.client.outbox.store import RelayDatabase
+from ciphermq.database.operations import Operation, Rows, Sql, for_rows
 from ciphermq.errors import StoreError
 from ciphermq.protocol import spans
 from ciphermq.protocol.numbering import MAX_CONFIRMED, began_ms, new_stream

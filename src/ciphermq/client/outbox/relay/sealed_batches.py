@@ -19,16 +19,6 @@ import msgspec
 
 from ciphermq._common import limits
 from ciphermq._common.clock import now_ms
-from ciphermq.client.database.index_hints import and_among
-from ciphermq.client.database.operations import (
-    ArraySql,
-    InsertReturningSeq,
-    Operation,
-    Sql,
-    for_any,
-    for_rows,
-    together,
-)
 from ciphermq.client.outbox import row_states
 from ciphermq.client.outbox.order import key_order
 from ciphermq.client.outbox.outcomes import fail_where, numbers
@@ -37,6 +27,16 @@ from ciphermq.client.outbox.relay.route_numbering import RouteStream
 from ciphermq.client.outbox.relay.stored_rows import StoredRow, WaitingMessages
 from ciphermq.client.outbox.resending import Receipts, backoff_ms
 from ciphermq.client.outbox.revoked_readers import RevokedKey
+from ciphermq.database.index_hints import and_among
+from ciphermq.database.operations import (
+    ArraySql,
+    InsertReturningSeq,
+    Operation,
+    Sql,
+    for_any,
+    for_rows,
+    together,
+)
 from ciphermq.errors import CipherMQError
 
 # ruff: noqa: S608 - only numbers are put into statements

@@ -12,10 +12,10 @@ from typing import Final, NamedTuple
 
 from ciphermq._common.clock import now_ms
 from ciphermq._common.telemetry import get_logger
-from ciphermq.client.database.operations import Operation, Sql
 from ciphermq.client.outbox import key_usage, row_locks
 from ciphermq.client.outbox.outcomes import fail_where, numbers
 from ciphermq.client.outbox.store import RelayDatabase
+from ciphermq.database.operations import Operation, Sql
 from ciphermq.errors import CipherMQError, KeyMissing, RowForged, SenderRevoked
 
 # ruff: noqa: S608 - only numbers are put into statements

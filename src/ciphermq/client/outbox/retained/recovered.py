@@ -9,8 +9,8 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from ciphermq.client.database.operations import Operation
 from ciphermq.client.outbox import marks
+from ciphermq.database.operations import Operation
 from ciphermq.protocol import ids
 
 

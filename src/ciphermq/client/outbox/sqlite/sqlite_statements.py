@@ -11,8 +11,9 @@ from collections.abc import Iterable, Iterator
 from functools import lru_cache, partial
 from typing import Any, Final, NamedTuple
 
-from ciphermq.client.database.index_hints import without_hints
-from ciphermq.client.database.operations import (
+from ciphermq.client.outbox import row_locks
+from ciphermq.database.index_hints import without_hints
+from ciphermq.database.operations import (
     KEEP_GIVEN_SEQ,
     PARAMETER,
     ArraySql,
@@ -26,8 +27,7 @@ from ciphermq.client.database.operations import (
     Sql,
     perform,
 )
-from ciphermq.client.outbox import row_locks
-from ciphermq.client.sqlite.store import SqliteStore
+from ciphermq.database.sqlite.store import SqliteStore
 
 _CAST: Final = re.compile(r"::\w+")
 _ANY: Final = re.compile(r"= ANY \(\$(\d+)::\w+\[\]\)")

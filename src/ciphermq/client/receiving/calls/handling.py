@@ -162,7 +162,7 @@ def failure_of(error: BaseException, *, database_is_up: bool = False) -> Handler
 
 def is_conflict(error: BaseException) -> bool:
     """Return whether `error` comes from a deadlock or a serialisation failure in PostgreSQL."""
-    from ciphermq.client.database import failures  # imported late: only PostgreSQL's users need it
+    from ciphermq.database import failures  # imported late: only PostgreSQL's users need it
 
     return any(failures.sqlstate(each) in failures.CONFLICTS for each in failures.causes(error))
 

@@ -12,13 +12,13 @@ from collections.abc import Callable, Mapping
 from typing import Any, Final
 
 from ciphermq._common import limits
-from ciphermq._common.http.metrics import Values
 from ciphermq._common.telemetry import get_logger
 from ciphermq.cluster.engine.monitoring.backlog import Backlog
 from ciphermq.cluster.engine.monitoring.management import ManagementApi
 from ciphermq.cluster.engine.monitoring.policies import PolicyHazard, read_hazards
 from ciphermq.cluster.engine.monitoring.replicas import read_missing_replicas
 from ciphermq.errors import ClusterError
+from ciphermq.http.metrics import Values
 
 POLICIES_NOT_CHECKED: Final = (
     "RabbitMQ's policies were not checked, and some lose confirmed messages without a trace: set "
