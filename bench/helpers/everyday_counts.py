@@ -75,7 +75,7 @@ class _Tracer:
         self._hand_offs = 0
 
     def install(self) -> None:
-        """Trace this thread and all later ones: Python 3.11 can't begin to trace another thread."""
+        """Trace this thread and all later ones."""
         hand_off = uvloop.Loop.call_soon_threadsafe
 
         def count_hand_off(*arguments: Any, **options: Any) -> Any:
@@ -83,7 +83,6 @@ class _Tracer:
             return hand_off(*arguments, **options)
 
         uvloop.Loop.call_soon_threadsafe = count_hand_off  # type: ignore[method-assign]
-        sys._getframe().f_trace_opcodes = True  # Python 3.12 needs one such frame beforehand
         threading.settrace(self._enter)
         sys.settrace(self._enter)
 

@@ -29,7 +29,7 @@ def run(broker: TemporaryBroker) -> Run:
 
     def run(program: str, *, first: str = "") -> str:
         ended = subprocess.run(
-            # From 3.12 on Python warns of every fork beside a thread.
+            # Python warns of every fork beside a thread.
             [sys.executable, "-W", "ignore::DeprecationWarning", "-c", first + _PREPARED + program],
             env=os.environ | broker.environment("alice"),
             capture_output=True,
@@ -104,10 +104,8 @@ async def main_with_exit():
     try:
         await main()
     except SystemExit as ending:
-        # The child has left the client's block. On Python 3.14, no task can end in a forked child.
-        if sys.version_info >= (3, 14):
-            os._exit(ending.code)
-        raise
+        # The child has left the client's block. No task can end in a forked child.
+        os._exit(ending.code)
 
 asyncio.run(main_with_exit())
 """)

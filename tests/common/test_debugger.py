@@ -49,7 +49,7 @@ for each in lookers:
     each.start()
 for each in lookers:
     each.join()
-os._exit(0 if len(finished) == 2 and gc.isenabled() else 1)
+os._exit(0 if len(finished) == 2 else 1)
 """
 
 

@@ -46,14 +46,6 @@ class RunsFirst(TestCase):
 outbox.promised  # connects to the real database, before there is one for the tests
 """
 
-# Python 3.14 starts processes with a fork server. Django supports that only from 6.0 on, and
-# before that its `--parallel` fails or hangs in any project.
-START_METHOD = """
-import django, multiprocessing
-if django.VERSION < (6,) and multiprocessing.get_start_method() == "forkserver":
-    multiprocessing.set_start_method("spawn", force=True)
-"""
-
 OWN_MIGRATION = """
 from django.db import migrations
 
@@ -103,7 +95,7 @@ def python(database: Database, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) 
         "other": {"ENGINE": "django.db.backends.sqlite3", "NAME": ":memory:"},
     }
     files = {
-        "__init__": START_METHOD,
+        "__init__": "",
         "migrations/__init__": "",
         "settings": f"DATABASES = {databases!r}\nINSTALLED_APPS = ['shop']\n{SETTINGS}",
         "outbox": OUTBOX,

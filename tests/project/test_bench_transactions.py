@@ -25,7 +25,7 @@ pytestmark = pytest.mark.extended
 @pytest.mark.timeout(500)
 def test_every_part_is_measured_for_every_system(tmp_path: Path) -> None:
     required_binaries()
-    pytest.importorskip("pgqueuer", reason="it needs a newer uvloop than the lowest")
+    pytest.importorskip("pgqueuer")
     pytest.importorskip("huey")
     words = f"transactions --messages 2 --rounds 1 --stored 50 --json {tmp_path}/result".split()
     done = subprocess.run(

@@ -106,11 +106,3 @@ def test_space_is_allocated_by_writing_it(tmp_path: Path, monkeypatch: pytest.Mo
     with path.open("r+b") as file:
         system.allocate(file.fileno(), 3 * limits.MIB + 1)
     assert path.read_bytes() == b"kept".ljust(3 * limits.MIB + 1, b"\0")
-
-
-@pytest.mark.parametrize("module", ["ciphermq", "ciphermq.sync", "ciphermq.__main__"])
-def test_an_old_python_on_windows_gets_one_sentence(module: str) -> None:
-    windows = "import sys; sys.platform = 'win32'; sys.version_info = (3, 12, 3)"
-    last = python("-c", f"{windows}; import {module}").stderr.splitlines()[-1]
-    assert last.startswith("ImportError: CipherMQ ")
-    assert "3.12.4" in last

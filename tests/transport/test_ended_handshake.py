@@ -17,7 +17,7 @@ pytestmark = pytest.mark.extended
     ("error", "unfinished"),
     [
         (ssl.SSLEOFError(), True),
-        # What Pythons raise whose contexts ignore an unexpected EOF, such as Debian's 3.11.2.
+        # The peer has sent a closing alert.
         (ssl.SSLZeroReturnError(), True),
         (ssl.SSLError(), False),
     ],

@@ -134,7 +134,7 @@ def test_the_reader_raises_nothing_else(data: bytes) -> None:
 
 @pytest.mark.extended
 def test_half_a_large_message_is_garbage_collected_silently() -> None:
-    """As when its connection is lost. Before 3.13 Python says what it ignores only with -X dev."""
+    """As when its connection is lost."""
     program = """
 import gc
 from ciphermq.zmq.protocol.large_messages import lazy_buffer
@@ -149,9 +149,7 @@ gc.collect()
     assert (made.returncode, made.stderr) == (0, "")
 
 
-@pytest.mark.parametrize("crashes", [False, True])
-def test_the_lazy_buffer_on_every_python(crashes: bool, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(large_messages, "_CRASHES", crashes)
+def test_the_lazy_buffer_returns_what_was_written_through_its_view() -> None:
     for size in (0, 1, 100_000):
         buffer = large_messages.lazy_buffer(size)
         view = buffer.getbuffer()

@@ -1,10 +1,9 @@
 """Checks whether files exist. Unlike `pathlib`, these functions raise `OSError` if a check fails.
 
-Since Python 3.14, `Path.exists`, `Path.is_file` and `Path.is_dir` return False after any error,
-also after a disk's read error or in a directory that may not be entered. `Path.glob` finds nothing
-in a directory that it may not read, and since Python 3.13 also after any other error, such as too
-many open files. A missing file often means a new identity, no CRL, an empty journal or a key that
-nobody needs, so such an error must not pass for a missing file.
+`Path.exists`, `Path.is_file` and `Path.is_dir` return False after any error, also after a disk's
+read error or in a directory that may not be entered. `Path.glob` finds nothing after any error,
+such as too many open files. A missing file often means a new identity, no CRL, an empty journal or
+a key that nobody needs, so such an error must not pass for a missing file.
 
 Where an error may count as absence, use the functions of `os.path`, which never raise.
 """

@@ -9,10 +9,10 @@ from collections.abc import Awaitable
 def shield[T](work: Awaitable[T]) -> asyncio.Future[T]:
     """Return a future with the outcome of `work`. Cancelling that future doesn't cancel `work`.
 
-    Use this instead of `asyncio.shield`. Since Python 3.14, if one waiter is cancelled and the work
-    fails later, that function logs an error with a traceback, even if another waiter or a callback
-    handles the failure. A mere timeout before an outage would then look like a crash. With this
-    function, asyncio logs only a failure that nobody has retrieved.
+    Use this instead of `asyncio.shield`. If one waiter is cancelled and the work fails later, that
+    function logs an error with a traceback, even if another waiter or a callback handles the
+    failure. A mere timeout before an outage would then look like a crash. With this function,
+    asyncio logs only a failure that nobody has retrieved.
     """
     inner = asyncio.ensure_future(work)
     if inner.done():

@@ -208,9 +208,7 @@ class ScheduledKeys(SealingKeys):
         `held`, or if its seed in `held` now starts after the key's day.
         """
         first_days = {each.made_ms: each.seed.day for each in held}
-        # Another thread may add or remove a key during this loop, so we iterate over a copy. We
-        # make it with `dict(…)`, because on Python 3.11 `.copy()` can start a garbage collection
-        # halfway, during which that thread runs and spoils the copy.
+        # Another thread may add or remove a key during this loop, so we iterate over a copy.
         for seed, key in dict(self._derived).items():
             if key.made_ms < held[0].made_ms or key.day < first_days.get(key.made_ms, 0):
                 self._derived.pop(seed, None)

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from typing import Any, Final, Literal
 
-from celery import signals, signature
+from celery import signature
 
 Kind = Literal["successor", "errback", "chord body"]
 
@@ -20,7 +20,6 @@ CHORD_PART: Final = "celery.accumulate"
 """
 
 _CHORD_UNLOCK: Final = "celery.chord_unlock"
-_NEXT_STEP: Final = "ciphermq_next_step"
 _LINKS: Final = ("chain", "chord", "link", "link_error")
 """The task options whose values are Celery signatures."""
 
@@ -38,7 +37,8 @@ def kind_of(running: Any, name: str, options: Mapping[str, Any]) -> Kind | None:
     replaces = (options.get("replaced_task_nesting") or 0) > (request.replaced_task_nesting or 0)
     if replaces or task_id == request.id or running.name == _CHORD_UNLOCK:
         return "successor"
-    successors = [request.get(_NEXT_STEP), request.callbacks]
+    next_step = (request.chain or [])[-1:]  # Celery stores a chain in reverse order
+    successors = [next_step, request.callbacks]
     if name == _CHORD_UNLOCK and any(successors):
         return "successor"
     sources: dict[Kind, object] = {
@@ -56,16 +56,6 @@ def kind_of(running: Any, name: str, options: Mapping[str, Any]) -> Kind | None:
             ):
                 return kind
     return None
-
-
-def _note_next_step(task: Any, **_: object) -> None:
-    # Celery 5.5 removes the next step from the request's chain before it sends the step. So save
-    # the step now, for `kind_of`.
-    if task.request.chain:
-        setattr(task.request, _NEXT_STEP, task.request.chain[-1:])
-
-
-signals.task_prerun.connect(_note_next_step)
 
 
 def linked(options: Mapping[str, Any]) -> Iterator[Mapping[str, Any]]:

@@ -15,7 +15,6 @@ The pools ``solo`` and ``threads`` can't cancel a running task.
 
 from __future__ import annotations
 
-import inspect
 import sys
 from typing import Any
 
@@ -124,12 +123,10 @@ class _LostTasks:
         # killed, and that ack would remove the task's redelivery from the queue.
         _release(request)
         # Celery stores the state RETRY for a cancelled task. With `rpc://`, that would wait for the
-        # broker while the other tasks keep running. Celery 5.5 can't leave that state out.
-        is_optional = "emit_retry" in inspect.signature(request.cancel).parameters
+        # broker while the other tasks keep running.
         needs_broker = isinstance(request.task.backend, RPCBackend)
-        options = {"emit_retry": False} if is_optional and needs_broker else {}
         try:
-            request.cancel(self._consumer.pool, **options)
+            request.cancel(self._consumer.pool, emit_retry=not needs_broker)
         except Exception as error:  # noqa: BLE001 - any result backend or `on_retry` can raise it
             _log.warning("a task's cancellation has failed", task=request.name, reason=str(error))
 

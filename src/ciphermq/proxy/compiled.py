@@ -5,7 +5,7 @@ An accelerator that is not available is None here, and its Python equivalent run
 
 Compared with pure Python, the proxy needs about a quarter of the CPU time for small messages of
 mixed sizes, and 70 % of its own instructions for a new connection. The modules use Python's limited
-API, so one wheel for each platform supports Python 3.11 and all later versions.
+API, so one wheel for each platform supports Python 3.14 and all later versions.
 """
 
 from __future__ import annotations

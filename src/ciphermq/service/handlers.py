@@ -213,7 +213,7 @@ def _classes_in(annotation: Any) -> list[Any]:
     members = typing.get_args(annotation)
     if origin is typing.Annotated:
         return _classes_in(members[0])
-    if origin in (typing.Union, UnionType):
+    if origin is UnionType:
         return [each for member in members for each in _classes_in(member)]
     return [origin or annotation]
 

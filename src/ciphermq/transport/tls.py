@@ -166,8 +166,8 @@ def _context(
 ) -> ssl.SSLContext:
     fips.check()
     context = ssl.SSLContext(side)
-    # Turn off OP_IGNORE_UNEXPECTED_EOF, which Python 3.11.2 sets by default. With that option, a
-    # connection that an attacker has cut would look as if the peer had closed it.
+    # Turn off OP_IGNORE_UNEXPECTED_EOF, which OpenSSL's configuration file can set. With that
+    # option, a connection that an attacker has cut would look as if the peer had closed it.
     context.options &= ~getattr(ssl, "OP_IGNORE_UNEXPECTED_EOF", 0)
     context.minimum_version = ssl.TLSVersion.TLSv1_3
     if offered := list(protocols):

@@ -107,7 +107,7 @@ _NEEDS_TLS_1_3: Final = "doesn't speak TLS 1.3, which is required"
 def _is_tls_eof(error: BaseException) -> bool:
     """Return whether `error` means that the peer has ended the connection.
 
-    Different versions of Python report that with different errors.
+    The error depends on whether the peer has sent a closing alert first.
     """
     is_cut = getattr(error, "reason", None) == "UNEXPECTED_EOF_WHILE_READING"
     return is_cut or isinstance(error, ssl.SSLEOFError | ssl.SSLZeroReturnError)

@@ -423,7 +423,7 @@ def test_a_lost_crl_is_not_replaced_by_one_that_forgets(authority: Authority) ->
 def test_strict_openssl_accepts_a_certificate_until_it_is_revoked(
     authority: Authority, purpose: str
 ) -> None:
-    """Newer Pythons use OpenSSL's strict checks by default."""
+    """Python uses OpenSSL's strict checks by default."""
     if purpose == "sslclient":
         made = authority.issue_client("alice", public_key(), now_ms=NOW_MS)
     else:

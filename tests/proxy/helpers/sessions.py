@@ -83,7 +83,7 @@ class Peer:
 
     def close(self) -> None:
         """Close the TCP connection cleanly."""
-        if not self.writer.is_closing():  # or a later `abort` fails on Python 3.11.2
+        if not self.writer.is_closing():  # after a second `close`, TLS ignores an `abort`
             self.writer.close()
 
     def reset(self) -> None:

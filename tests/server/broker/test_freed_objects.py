@@ -72,7 +72,7 @@ def test_the_queue_of_a_large_payloads_chunks_is_freed_after_the_ack() -> None:
 
 
 def test_batches_share_a_routing_key_that_python_can_still_free() -> None:
-    """Python 3.12 makes an interned string immortal, which shows as a huge reference count."""
+    """An immortal string, which is never freed, would have a huge reference count."""
     rig = Rig()
     rig.queue("orders.17")
     for _ in range(2):

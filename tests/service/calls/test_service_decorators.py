@@ -1,8 +1,7 @@
-"""Handlers behind decorators, and with the lazy annotations of Python 3.14."""
+"""Handlers behind decorators, and with lazy annotations."""
 
 import asyncio
 import functools
-import sys
 from types import SimpleNamespace
 
 import pytest
@@ -238,11 +237,8 @@ def unknown(order: list[OnlyForTypeCheckers], db): ...
 
 
 def test_only_the_payloads_annotation_is_evaluated():
-    """From Python 3.14 on, annotations are lazy without the import."""
     names = {"service": (service := billing_service()), "Order": Order, "passing": passing}
-    exec(
-        ("" if sys.version_info >= (3, 14) else "from __future__ import annotations") + LAZY, names
-    )
+    exec(LAZY, names)
     assert service._handlers["billing"].takes_message
     with pytest.raises(UsageError, match="OnlyForTypeCheckers"):
         service.handler(senders="*", queue="other")(names["unknown"])

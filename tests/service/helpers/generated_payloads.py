@@ -16,7 +16,6 @@ from typing import Any, NamedTuple
 
 import msgspec
 import pydantic
-from pydantic_core import SchemaError
 
 from ciphermq.errors import UsageError
 
@@ -291,13 +290,7 @@ def case(seed: int) -> Case:
     values = ["IS_ARRIVING = False", f"VALUE = {made}", "IS_ARRIVING = True", f"ARRIVING = {made}"]
     source = "\n".join([*generator.lines, f"ANNOTATION = {annotation}", *values])
     sys.modules["generated"] = module = ModuleType("generated")
-    try:
-        exec(compile(PREAMBLE + source, "generated", "exec", dont_inherit=True), vars(module))
-    except SchemaError:
-        # pydantic 2.9 can't define some nested dataclasses, so no application has them there.
-        if not pydantic.VERSION.startswith("2.9."):
-            raise
-        return case(seed + 1_000_000)
+    exec(compile(PREAMBLE + source, "generated", "exec", dont_inherit=True), vars(module))
     return Case(source, module.ANNOTATION, module.VALUE, module.ARRIVING, generator.hazards)
 
 

@@ -33,9 +33,7 @@ def rows(file, query):
         return [row[0] for row in db.execute(query)]
 
 
-ORMS = ["django", "session", "session that sends BEGIN", "engine"]
-if hasattr(sqlite3.Connection, "autocommit"):  # from Python 3.12 on
-    ORMS.append("session with autocommit=False")
+ORMS = ["django", "session", "session that sends BEGIN", "engine", "session with autocommit=False"]
 
 
 @pytest.fixture(params=ORMS)

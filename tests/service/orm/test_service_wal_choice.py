@@ -9,9 +9,7 @@ import shutil
 import sqlite3
 from contextlib import closing
 
-import django
 import pytest
-from django.db.backends.signals import connection_created
 from flask import Flask
 from flask_sqlalchemy import SQLAlchemy
 from sqlalchemy import NullPool, create_engine, text
@@ -81,7 +79,6 @@ def test_a_worker_warns_once_and_the_advised_code_sets_wal(site, orm, source, fi
     assert len(advised_code(caplog)) == 1
 
 
-@pytest.mark.skipif(not hasattr(sqlite3.Connection, "autocommit"), reason="needs Python 3.12")
 @pytest.mark.parametrize("autocommit", [False, True])
 def test_the_advised_code_sets_wal_with_the_drivers_autocommit(autocommit, file, broker, caplog):
     start_worker(broker, alchemy_site(file))
@@ -95,17 +92,6 @@ def test_the_advised_code_sets_wal_with_the_drivers_autocommit(autocommit, file,
             db.execute(text(f"CREATE TABLE {table} (number)"))
         assert run(restored, f"SELECT * FROM {table}") == []
     assert run(restored, "PRAGMA journal_mode") == ["wal"]
-
-
-def test_an_older_django_is_advised_to_use_a_signal(file, broker, caplog, monkeypatch):
-    monkeypatch.setattr(django, "VERSION", (4, 2, 0, "final", 0))
-    start_worker(broker, database := django_site(file))
-    (code,) = advised_code(caplog)
-    monkeypatch.setattr(connection_created, "receivers", list(connection_created.receivers))
-    exec(code, {})
-    with closing(database):
-        database.ensure_connection()
-    assert run(file, "PRAGMA journal_mode") == ["wal"]
 
 
 def test_wal_is_not_advised_for_a_file_with_a_second_name(file, broker, caplog):

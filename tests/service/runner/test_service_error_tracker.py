@@ -1,6 +1,6 @@
 """What Sentry's SDK uploads. It patches its whole process, so one program makes all the events.
 
-The SDK has its default integrations. The locked version is SDK 3, and the lowest one is SDK 2.
+The SDK has its default integrations.
 """
 
 from __future__ import annotations
@@ -144,8 +144,6 @@ class Accepting(http.server.BaseHTTPRequestHandler):
     def log_message(self, *_):
         pass
 
-if sentry_sdk.VERSION.startswith("2."):
-    sentry_sdk.init()
 web = http.server.HTTPServer(("127.0.0.1", 0), Accepting)
 threading.Thread(target=web.serve_forever, daemon=True).start()
 logging.getLogger().setLevel(logging.INFO)

@@ -7,7 +7,6 @@ import subprocess
 import sys
 from collections import Counter
 
-import pydantic
 import pytest
 
 from service.helpers import generated_payloads
@@ -52,7 +51,6 @@ def test_send_leaves_the_senders_value_alone():
         assert content(it.value) == before, it.source
 
 
-@pytest.mark.skipif(pydantic.VERSION.startswith("2.9."), reason="2.0.0b3 needs a newer pydantic")
 def test_old_and_new_services_read_each_other(cases, tmp_path_factory):
     answers = subprocess.check_output(
         [sys.executable, "-W", "ignore", generated_payloads.__file__],

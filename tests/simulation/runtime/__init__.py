@@ -2,10 +2,10 @@
 
 We took greenlet, for threads that block at points which the seed controls. We left these:
 
-- simloop 0.2.2 comes closest, with seeded scheduling, hosts, a network and torn writes. It needs
-  Python 3.12, and we support 3.11. It refuses threads and runs an executor's job inline, while the
-  journal and the catalog have threads that block. Its crash cancels a host's tasks, so their
-  `finally` blocks run, which they don't after `kill -9`.
+- simloop 0.2.2 comes closest, with seeded scheduling, hosts, a network and torn writes. It refuses
+  threads and runs an executor's job inline, while the journal and the catalog have threads that
+  block. Its crash cancels a host's tasks, so their `finally` blocks run, which they don't after
+  `kill -9`.
 - looptime 0.9 gives an event loop virtual time, but leaves sockets and thread pools real.
 - async-solipsism 0.10 has virtual time and mock sockets, but blocks its loop for an executor's job,
   and supports no other threads. Its licence is the GPL.

@@ -26,9 +26,8 @@ for module, names in _LACKING.items():
     for name in names.split():
         if hasattr(module, name):
             delattr(module, name)
-if hasattr(os, "process_cpu_count"):
-    # On Linux, Python 3.13 has defined this function with `sched_getaffinity`, which is now gone.
-    os.process_cpu_count = os.cpu_count
+# On Linux, Python has defined this function with `sched_getaffinity`, which is now gone.
+os.process_cpu_count = os.cpu_count
 
 
 def _without_proc_and_linux_calls(event, arguments):

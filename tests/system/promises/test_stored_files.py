@@ -38,7 +38,6 @@ class Deployment:
     def __init__(self, folder: Path, archive: Path) -> None:
         with tarfile.open(archive) as tar:
             day = max(member.mtime for member in tar.getmembers())
-            tar.extraction_filter = getattr(tarfile, "data_filter", None)  # since Python 3.11.4
             tar.extractall(folder)
         self.port = free_port()
         self.folder = folder

@@ -76,7 +76,7 @@ class _AsyncioState:
     def swap(self) -> None:
         loop = asyncio._get_running_loop()
         task = None if loop is None else asyncio.current_task(loop)
-        # Since Python 3.14, the current task is per thread, not per loop.
+        # The current task is per thread, not per loop.
         if loop is not None and task is not None:
             asyncio._leave_task(loop, task)
         present = loop, task, sys.get_asyncgen_hooks()

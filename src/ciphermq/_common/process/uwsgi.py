@@ -46,10 +46,10 @@ def will_fork_without_hooks() -> bool:
 def forget_waiting_threads_at_fork() -> None:
     """Make uWSGI's workers forget which of the master's threads were waiting for a lock.
 
-    Since version 3.13, Python keeps such threads in lists whose entries are on the threads' stacks.
-    Its fork hook empties those lists. Without the hook, a worker's new threads reuse the stacks,
-    and the worker crashes at a later use of an unrelated lock. Even our idle threads wait for a
-    lock. So we register Python's function for emptying the lists with `pthread_atfork`.
+    Python keeps such threads in lists whose entries are on the threads' stacks. Its fork hook
+    empties those lists. Without the hook, a worker's new threads reuse the stacks, and the worker
+    crashes at a later use of an unrelated lock. Even our idle threads wait for a lock. So we
+    register Python's private function for emptying the lists with `pthread_atfork`.
     """
     if not will_fork_without_hooks():
         return

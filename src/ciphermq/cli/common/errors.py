@@ -18,19 +18,13 @@ import os
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import typer
 
 from ciphermq import errors
 from ciphermq._common import system
 from ciphermq.cli.common.output import json_text, printable
-
-if TYPE_CHECKING or hasattr(typer, "TyperException"):
-    from typer import TyperException
-else:
-    # An older Typer raises the exceptions of Click, or of its own copy, and exports no base class.
-    TyperException = sys.modules[typer.BadParameter.__module__].ClickException
 
 OTHER: Final = 1
 USAGE: Final = 2
@@ -91,7 +85,7 @@ def show_error(message: str, code: str, *, as_json: bool) -> None:
     print(line, file=sys.stderr)
 
 
-def _show_usage_error(error: TyperException, *, as_json: bool) -> None:
+def _show_usage_error(error: typer.TyperException, *, as_json: bool) -> None:
     if type(error).__name__ == "NoArgsIsHelpError":  # typer doesn't export this class
         print(error.format_message())
         return
@@ -114,7 +108,7 @@ def ending(as_json: bool) -> Iterator[Ending]:
         end.status = request.exit_code
     except typer.Abort, KeyboardInterrupt:
         end.status = INTERRUPTED
-    except TyperException as error:
+    except typer.TyperException as error:
         _show_usage_error(error, as_json=as_json)
         end.status = error.exit_code
     except errors.CipherMQError as error:

@@ -65,7 +65,7 @@ class ExitWatchdog:
         self._watcher = threading.Thread(target=self._watch, name=_NAME, daemon=True)
 
     def start(self) -> None:
-        """Start the threads now, because newer Pythons start none once the exit has begun."""
+        """Start the threads now, because Python starts none once the exit has begun."""
         # The public `atexit` runs its functions only after the wait for threads. The private hook
         # runs before that wait, and is the one that `concurrent.futures` uses.
         threading._register_atexit(self._exiting.set)  # type: ignore[attr-defined]  # noqa: SLF001

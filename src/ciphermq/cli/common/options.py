@@ -40,7 +40,6 @@ def complete_identities(ctx: typer.Context, incomplete: str) -> list[str]:
     # no effect, because it has not been parsed yet.
     home = ctx.params.get("home")
     try:
-        # Typer 0.28 passes text here, later versions a path.
         found = [path.name for path in lookup.known(home_directory(Path(home) if home else None))]
     except OSError:  # an unreadable directory has nothing to offer
         return []

@@ -1,7 +1,6 @@
 """Parsers for options that take a duration, a size or a time: ``typer.Option(parser=…)``.
 
-An older Typer ignores its own ``min`` and ``max`` when an option has a parser, so the range is
-given here.
+Each parser checks its own range, so that an error shows the limit with its unit.
 """
 
 from __future__ import annotations

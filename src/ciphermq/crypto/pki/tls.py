@@ -26,10 +26,8 @@ def client_context(authority: Path | None = None) -> ssl.SSLContext:
 
     The context trusts the CAs in the file `authority`, or by default the system's CAs.
 
-    The flags are set explicitly, so that every Python version accepts the same certificates. Python
-    3.13 changed two defaults. It refuses a CA that lacks a key usage or a key identifier, but many
-    company CAs lack those, so we switch that check off. It also trusts an intermediate CA without
-    its root, and we switch that on for older versions too.
+    By default, Python refuses a CA that lacks a key usage or a key identifier. Many company CAs
+    lack those, so we switch that check off. An intermediate CA is trusted without its root.
 
     Raises `OSError` or its subclass `ssl.SSLError` if `authority` can't be read.
     """
@@ -37,5 +35,4 @@ def client_context(authority: Path | None = None) -> ssl.SSLContext:
         textfile.check_pem_size(authority)
     context = ssl.create_default_context(cafile=authority)
     context.verify_flags &= ~ssl.VERIFY_X509_STRICT
-    context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
     return context

@@ -437,8 +437,8 @@ def _check_place(where: object, name: str) -> None:
 
 
 def _autocommit(connection: sqlite3.Connection) -> bool | None:
-    """Return the `autocommit` attribute of Python 3.12, or None if `isolation_level` decides."""
-    mode = getattr(connection, "autocommit", None)
+    """Return the connection's `autocommit`, or None if `isolation_level` decides."""
+    mode = connection.autocommit
     return mode if isinstance(mode, bool) else None
 
 

@@ -103,10 +103,6 @@ TABLE: Final[Mapping[tuple[HandshakeState, ConnectionMethod], HandshakeState]] =
 """The next state, for each state and received method. Every Close is answered with CloseOk."""
 
 _OVER: Final = frozenset({HandshakeState.DONE, HandshakeState.CLOSED})
-# These aliases are for speed: in Python 3.11 an enum lookup costs as much as a function call.
-_AT_HEADER: Final = HandshakeState.HEADER
-_HELD: Final = HandshakeState.HELD
-_CLOSING: Final = HandshakeState.CLOSING
 _METHODS: Final = {
     bytes((0, CLASS_CONNECTION, 0, method.value)): method
     for method in ConnectionMethod
@@ -137,7 +133,7 @@ class Step(msgspec.Struct, frozen=True):
         return self.frame[7:-1]
 
 
-_AFTER_HEADER: Final = TABLE[_AT_HEADER, ConnectionMethod.PROTOCOL_HEADER]
+_AFTER_HEADER: Final = TABLE[HandshakeState.HEADER, ConnectionMethod.PROTOCOL_HEADER]
 _HEADER_STEP: Final = Step(ConnectionMethod.PROTOCOL_HEADER, methods.PROTOCOL_HEADER)
 
 
@@ -163,7 +159,7 @@ class Handshake(FrameReader):
 
     def next_step(self) -> Step | None:
         """Return the next method, or None if more bytes are needed. Raises `AmqpFault`."""
-        if self.state is _AT_HEADER:
+        if self.state is HandshakeState.HEADER:
             return self._header()
         if compiled.next_method is not None:
             taken = compiled.next_method(self.held, self._limit, _ALLOWED[self.state])
@@ -171,7 +167,7 @@ class Handshake(FrameReader):
                 (method, self.state), whole = taken
                 return Step(method, whole)
         while self.held and self.state not in _OVER:
-            if self.state is _HELD and _is_for_broker(self.held):
+            if self.state is HandshakeState.HELD and _is_for_broker(self.held):
                 return None
             frame = self.next()
             if frame is None:
@@ -183,7 +179,7 @@ class Handshake(FrameReader):
             # Skip heartbeats. After we have sent Close, also discard the frames that the peer sent
             # before it saw that Close (AMQP 0.9.1, section 4.2.3).
             heartbeat = frame.type == HEARTBEAT and not frame.channel
-            if not heartbeat and self.state is not _CLOSING:
+            if not heartbeat and self.state is not HandshakeState.CLOSING:
                 raise self._refusal(frame, _METHODS.get(frame.raw[7:11]) if on_connection else None)
         return None
 

@@ -82,16 +82,6 @@ and the client would time out.
 """
 
 
-# These aliases are for speed: in Python 3.11 an enum lookup costs as much as a function call.
-_AS_CLIENT: Final = AmqpRole.CLIENT
-_AT_START: Final = HandshakeState.START
-_AT_TUNE: Final = HandshakeState.TUNE
-_AT_OPEN_OK: Final = HandshakeState.OPEN_OK
-_START: Final = ConnectionMethod.START
-_TUNE: Final = ConnectionMethod.TUNE
-_OPEN_OK: Final = ConnectionMethod.OPEN_OK
-
-
 class Opened(msgspec.Struct, frozen=True):
     """The result of a login that the broker has accepted."""
 
@@ -325,7 +315,7 @@ class BrokerHandshake:
         the connection is closed.
         """
         self._connection = end = await connect(self._backend, source, tls, self._timeouts)
-        self._handshake, self._sent = Handshake(_AS_CLIENT), None
+        self._handshake, self._sent = Handshake(AmqpRole.CLIENT), None
         self._done = asyncio.get_running_loop().create_future()
         try:
             if end.peer_address[0] != self._backend.address and self._backend.follows_name:
@@ -336,7 +326,7 @@ class BrokerHandshake:
                 self._expect(compiled.answers, *frames)
             else:
                 end.on_readable(self._readable)
-                self._deadline.set(self._timeouts.start, _AT_START, self._on_timeout)
+                self._deadline.set(self._timeouts.start, HandshakeState.START, self._on_timeout)
             return BrokerReply(self._backend, end, await self._done)
         except BaseException:
             end.close()
@@ -357,7 +347,7 @@ class BrokerHandshake:
         # The C code that runs the handshake doesn't update the deadline after each step. So use the
         # shortest of the steps' timeouts. If that expires, `_catch_up` computes the real deadline.
         soonest = min(timeouts.start, timeouts.tune, timeouts.open_ok)
-        self._deadline.set(soonest, _AT_START, self._on_shortest_timeout)
+        self._deadline.set(soonest, HandshakeState.START, self._on_shortest_timeout)
         end.on_readable(self._answers)
 
     def _on_unexpected_read(self, at: int, size: int, unsent: bytes) -> None:
@@ -387,9 +377,9 @@ class BrokerHandshake:
             return
         done, moved, *_ = answers.progress()
         seconds, self._handshake.state = (
-            (self._timeouts.start, _AT_START),
-            (self._timeouts.tune, _AT_TUNE),
-            (self._timeouts.open_ok, _AT_OPEN_OK),
+            (self._timeouts.start, HandshakeState.START),
+            (self._timeouts.tune, HandshakeState.TUNE),
+            (self._timeouts.open_ok, HandshakeState.OPEN_OK),
         )[done]
         if done:
             self._router.connected(self._backend)
@@ -411,7 +401,7 @@ class BrokerHandshake:
     def _handle(self, data: memoryview) -> None:
         handshake = self._handshake
         handshake.held += data
-        if handshake.state is _AT_START and handshake.held.startswith(b"AMQP"):
+        if handshake.state is HandshakeState.START and handshake.held.startswith(b"AMQP"):
             self._fail(ConnectionLost(f"{self._where()} speaks another version of AMQP than 0.9.1"))
             return
         try:
@@ -419,17 +409,17 @@ class BrokerHandshake:
                 self._on_method(step)
         except AmqpFault as fault:
             sentence = f"{self._where()}: {fault}"
-            if handshake.state is _AT_START:
+            if handshake.state is HandshakeState.START:
                 self._fail(AmqpFault(fault.reply, sentence))
             else:
                 self._fail(LoginFailed(sentence))
 
     def _on_method(self, step: Step) -> None:
-        if step.method is _START:
+        if step.method is ConnectionMethod.START:
             self._on_start(step.payload)
-        elif step.method is _TUNE:
+        elif step.method is ConnectionMethod.TUNE:
             self._on_tune(read_tune(step.payload))
-        elif step.method is _OPEN_OK:
+        elif step.method is ConnectionMethod.OPEN_OK:
             self._on_open_ok(step.frame)
         else:
             self._on_close(step)
@@ -444,7 +434,7 @@ class BrokerHandshake:
         known = greeting.tunes.get(name)
         more = b"" if known is None else self._tune_ok_open(known)
         self._connection.write(self._client.start_ok(self._connection.local_address[1]) + more)
-        self._deadline.set(self._timeouts.tune, _AT_TUNE, self._on_timeout)
+        self._deadline.set(self._timeouts.tune, HandshakeState.TUNE, self._on_timeout)
 
     def _tune_ok_open(self, allowed: Tune) -> bytes:
         """Return the client's TuneOk and Open frames, with lower limits if the broker needs
@@ -465,7 +455,7 @@ class BrokerHandshake:
         """Handle the broker's Tune. The proxy may have sent its TuneOk already, to save time."""
         if self._greeting.tunes.get(self._backend.name) != allowed:
             self._greeting.tuned(self._backend.name, allowed)
-        self._deadline.set(self._timeouts.open_ok, _AT_OPEN_OK, self._on_timeout)
+        self._deadline.set(self._timeouts.open_ok, HandshakeState.OPEN_OK, self._on_timeout)
         if self._sent is None:
             self._connection.write(self._tune_ok_open(allowed))
         elif (
@@ -495,11 +485,11 @@ class BrokerHandshake:
 
     def _on_lost(self) -> None:
         state = self._handshake.state
-        if state is _AT_TUNE and not self._client.reads_refusals():
+        if state is HandshakeState.TUNE and not self._client.reads_refusals():
             self._done.set_result(Declined(None))
             return
         reason = f": {self._connection.error}" if self._connection.error else ""
-        kind = ConnectionLost if state is _AT_START else LoginCutOff
+        kind = ConnectionLost if state is HandshakeState.START else LoginCutOff
         self._fail(kind(f"{self._where()} ended the connection before its {state}{reason}"))
 
     def _on_timeout(self, what: str) -> None:

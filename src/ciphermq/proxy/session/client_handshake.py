@@ -52,18 +52,6 @@ _TOO_MANY_HANDSHAKES: Final = (
 )
 
 
-# These aliases are for speed: in Python 3.11 an enum lookup costs as much as a function call.
-_AS_BROKER: Final = AmqpRole.BROKER
-_AT_HEADER: Final = HandshakeState.HEADER
-_AT_START_OK: Final = HandshakeState.START_OK
-_AT_TUNE_OK: Final = HandshakeState.TUNE_OK
-_AT_OPEN: Final = HandshakeState.OPEN
-_PROTOCOL_HEADER: Final = ConnectionMethod.PROTOCOL_HEADER
-_START_OK: Final = ConnectionMethod.START_OK
-_TUNE_OK: Final = ConnectionMethod.TUNE_OK
-_OPEN: Final = ConnectionMethod.OPEN
-
-
 PROXY_HANDSHAKES_TOTAL: Final = 64 * MIB
 """The most bytes that a worker holds in all for clients whose handshakes are unfinished.
 
@@ -159,7 +147,7 @@ class ClientHandshake:
         self._deadline = deadline
         self._on_open = on_open
         self._on_end = on_end
-        self._handshake = Handshake(_AS_BROKER)
+        self._handshake = Handshake(AmqpRole.BROKER)
         self._task: asyncio.Task[None] | None = None
         self._answers: Answers | None = None
         """The C code that runs the handshake, or None when this Python object runs it."""
@@ -182,7 +170,7 @@ class ClientHandshake:
     def may_close(self) -> bool:
         """Whether the client can understand a Close, because it has sent a protocol header. Call
         `stop` first."""
-        return self._handshake.state is not _AT_HEADER
+        return self._handshake.state is not HandshakeState.HEADER
 
     def rest(self) -> bytes:
         """Return the bytes that the client sent after its Open.
@@ -253,7 +241,7 @@ class ClientHandshake:
             or properties.product is None
             or not connection.is_plain()
         ):
-            self._deadline.set(timeouts.header, _AT_HEADER)
+            self._deadline.set(timeouts.header, HandshakeState.HEADER)
             connection.on_readable(self._readable)
             return
         self.offered = properties.tune
@@ -267,7 +255,7 @@ class ClientHandshake:
         # The C code that runs the handshake doesn't update the deadline after each step. So use the
         # shortest of the steps' timeouts. If that expires, `catch_up` computes the real deadline.
         soonest = min(timeouts.header, timeouts.start_ok, timeouts.tune_ok)
-        self._deadline.set(soonest, _AT_HEADER, self._on_shortest_timeout)
+        self._deadline.set(soonest, HandshakeState.HEADER, self._on_shortest_timeout)
         connection.on_readable(self._answers)
 
     def _on_unexpected_read(self, at: int, size: int, unsent: bytes) -> None:
@@ -296,9 +284,9 @@ class ClientHandshake:
         HandshakeBytes.total += size
         self.frames = self.methods_sent = done
         seconds, self._handshake.state = (
-            (self._timeouts.header, _AT_HEADER),
-            (self._timeouts.start_ok, _AT_START_OK),
-            (self._timeouts.tune_ok, _AT_TUNE_OK),
+            (self._timeouts.header, HandshakeState.HEADER),
+            (self._timeouts.start_ok, HandshakeState.START_OK),
+            (self._timeouts.tune_ok, HandshakeState.TUNE_OK),
         )[done]
         if start_ok is not None:
             self._take_start_ok(start_ok[7:-1])
@@ -350,7 +338,7 @@ class ClientHandshake:
 
     def _on_method(self, step: Step) -> None:
         method, frame = step.method, step.frame
-        if method is _PROTOCOL_HEADER:
+        if method is ConnectionMethod.PROTOCOL_HEADER:
             asking = self._greeting.probe(
                 lambda backend: read_start(backend, self._contexts, self._timeouts)
             )
@@ -359,16 +347,16 @@ class ClientHandshake:
             else:
                 self._connection.pause_reading(WAITING)
                 self._task = asyncio.get_running_loop().create_task(self._start_after(asking))
-        elif method is _START_OK:
+        elif method is ConnectionMethod.START_OK:
             self._take_start_ok(frame[7:-1])
             self.offered, frame = self._greeting.tune
             self._send(frame)
-            self._deadline.set(self._timeouts.tune_ok, _AT_TUNE_OK)
-        elif method is _TUNE_OK:
+            self._deadline.set(self._timeouts.tune_ok, HandshakeState.TUNE_OK)
+        elif method is ConnectionMethod.TUNE_OK:
             self.tune_ok = frame
             self.agreed = read_tune(frame[7:-1])
-            self._deadline.set(self._timeouts.open, _AT_OPEN)
-        elif method is _OPEN:
+            self._deadline.set(self._timeouts.open, HandshakeState.OPEN)
+        elif method is ConnectionMethod.OPEN:
             self.vhost = read_open(frame[7:-1])
             self.open = frame
             self._on_open()
@@ -378,7 +366,7 @@ class ClientHandshake:
 
     def _send_start(self) -> None:
         self._send(self._greeting.start(self.certificate_name))
-        self._deadline.set(self._timeouts.start_ok, _AT_START_OK)
+        self._deadline.set(self._timeouts.start_ok, HandshakeState.START_OK)
 
     async def _start_after(self, asking: asyncio.Task[None]) -> None:
         """Send Start to the client once `asking`, which fetches the backends' versions, is done."""

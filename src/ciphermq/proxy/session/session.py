@@ -23,7 +23,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from enum import Enum
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
@@ -62,13 +62,6 @@ class Phase(Enum):
     OPEN = "open"
     CLOSING = "leaving"
     ENDED = "ended"
-
-
-# These aliases are for speed: in Python 3.11 an enum lookup costs as much as a function call.
-_ADMISSION: Final = Phase.ADMISSION
-_BROKER: Final = Phase.BROKER
-_OPEN: Final = Phase.OPEN
-_ENDED: Final = Phase.ENDED
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -299,7 +292,7 @@ class ProxySession:
         """End a session that has not finished closing in time. `timeout` names the expired
         timeout.
         """
-        if self.phase is not _ENDED and not self._client.closed:
+        if self.phase is not Phase.ENDED and not self._client.closed:
             _log.warning(
                 "client cut off",
                 session=self.id,
@@ -343,7 +336,7 @@ class ProxySession:
     def _on_client_open(self) -> None:
         if (client := self._handshake) is None:
             return
-        self.phase = _ADMISSION
+        self.phase = Phase.ADMISSION
         self.vhost = client.vhost
         if self._context.on_vhost is not None:
             self._context.on_vhost(self)
@@ -400,7 +393,7 @@ class ProxySession:
         admission = await context.admission.admit(request, self.id, self._held)
         self.counted = self.vhost, admission.client_name or request.client
 
-        self.phase = _BROKER
+        self.phase = Phase.BROKER
         self._deadline.clear()
         has_rules = sealing is not None and sealing.covers(self.vhost)
         client_login = ClientLogin(client, request, admission, spare_channel=has_rules)
@@ -439,7 +432,7 @@ class ProxySession:
     ) -> None:
         """Forward bytes both ways from now on, beginning with what either side has sent already."""
         self._stop_heartbeat()
-        self.phase = _OPEN
+        self.phase = Phase.OPEN
         received, sent = self.counts()
         self._tunnel = tunnel = Tunnel(
             self._client,
@@ -543,9 +536,9 @@ class ProxySession:
             self._task = None
 
     def _end(self, how: Ending) -> None:
-        if self.phase is _ENDED:
+        if self.phase is Phase.ENDED:
             return
-        self._how, self.phase = how, _ENDED
+        self._how, self.phase = how, Phase.ENDED
         self._stop_heartbeat()
         if self._handshake is not None:
             self._handshake.stop()

@@ -8,10 +8,9 @@ import os
 import resource
 import socket
 import stat
-import sys
 from collections.abc import Awaitable, Callable
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 from ciphermq._common.limits import KIB
 from ciphermq.errors import ListenFailed
@@ -78,15 +77,14 @@ async def serve(
     control: socket.socket | None,
 ) -> asyncio.Server:
     """Serve the control socket with `handler`. The socket's file stays when this process ends."""
-    # From version 3.13, Python removes the socket's file when the server closes. Prevent that,
-    # because a new process may have taken the socket over.
-    leave: dict[str, Any] = {"cleanup_socket": False} if sys.version_info >= (3, 13) else {}
+    # By default, asyncio removes the socket's file when the server closes. Prevent that, because a
+    # new process may have taken the socket over.
     return await asyncio.start_unix_server(
         handler,
         sock=control,
         limit=limits.PROXY_CONTROL_LINE,
         backlog=limits.PROXY_BACKLOG,
-        **leave,
+        cleanup_socket=False,
     )
 
 

@@ -81,13 +81,10 @@ class SqliteRenewals(RenewalTable):
 
     async def _run(self, statement: str, *values: object) -> list[Any]:
         rows: list[Any] = []
-        # SQLite reads `$1` as a parameter with the name "1". Its numbered form, `?1`, causes a
-        # warning in early releases of Python 3.12.
-        named = {str(number): value for number, value in enumerate(values, 1)}
 
         def run(connection: Connection) -> None:
             connection.execute(_TABLE.replace("bytea", "blob"))
-            rows[:] = connection.execute(statement, named).fetchall()
+            rows[:] = connection.execute(statement.replace("$", "?"), values).fetchall()
 
         await self._store(run)
         return rows

@@ -145,8 +145,8 @@ class SharedTransactionCaller(HandlerCaller):
         try:
             yield handled
         except Exception as error:  # noqa: BLE001 - a single call meets a lasting error again
-            # Since Python 3.12, this generator's frame keeps the frame of `__exit__`, which has the
-            # error. That cycle would keep the handler's variables, so the error forgets our frame.
+            # This generator's frame keeps the frame of `__exit__`, which has the error. That cycle
+            # would keep the handler's variables, so the error forgets our frame.
             if error.__traceback__ is not None:
                 error.__traceback__ = error.__traceback__.tb_next
             call.failed = True

@@ -70,7 +70,7 @@ def _of_engine(source: AlchemySource) -> ApplicationPool:
 
 
 def _size_of_django_pool(source: DjangoSource) -> float:
-    pool = getattr(source.connection(), "pool", None)  # Django has pools from version 5.1 on
+    pool = source.connection().pool
     return math.inf if pool is None else pool.max_size
 
 

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import sqlite3
 from functools import cache
-from importlib import import_module
 from pathlib import Path
 from typing import Final
 
@@ -38,16 +37,9 @@ def warn_unless_wal(source: OrmSource, file: Path, connection: sqlite3.Connectio
 def _setting_for(source: OrmSource) -> tuple[str, str]:
     """Return where the application must add code to use WAL, and that code."""
     if isinstance(source, DjangoSource):
-        if import_module("django").VERSION >= (5, 1):
-            return (
-                f"to the OPTIONS of DATABASES[{source.alias!r}] in settings.py",
-                f"'init_command': {_PRAGMA},",
-            )
-        return "to settings.py", (
-            "from django.db.backends.signals import connection_created; "
-            "connection_created.connect(lambda connection, **_: "
-            f"connection.alias == {source.alias!r} and connection.connection.execute({_PRAGMA}), "
-            "weak=False)"
+        return (
+            f"to the OPTIONS of DATABASES[{source.alias!r}] in settings.py",
+            f"'init_command': {_PRAGMA},",
         )
     listen = "from sqlalchemy import event; event.listen"
     if flask_apps.is_extension(getattr(source.sessions, "kw", {}).get("db")):

@@ -312,7 +312,7 @@ def may_hold(member: TypeShape, value: object) -> bool:
 
 
 def _is_excluded(info: Any, value: object) -> bool:
-    return bool(info.exclude or ((test := getattr(info, "exclude_if", None)) and test(value)))
+    return bool(info.exclude or (info.exclude_if and info.exclude_if(value)))
 
 
 def _origin(cls: type) -> type:

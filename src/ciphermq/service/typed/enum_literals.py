@@ -30,12 +30,9 @@ def json_validator(adapter: TypeAdapter[Any]) -> Callable[[bytes], Any]:
     schema = _reading_members(adapter.core_schema, found)
     if not found:
         return adapter.validate_json
-    try:
-        # By default, pydantic would ignore our copy of a class's schema, and use the class's
-        # prebuilt validator.
-        return SchemaValidator(schema, _use_prebuilt=False).validate_json
-    except TypeError:  # an older pydantic has no `_use_prebuilt`
-        return SchemaValidator(schema).validate_json
+    # By default, pydantic would ignore our copy of a class's schema, and use the class's prebuilt
+    # validator.
+    return SchemaValidator(schema, _use_prebuilt=False).validate_json
 
 
 def _reading_members(schema: Any, found: list[Enum]) -> Any:

@@ -62,9 +62,7 @@ def adapter_for(annotation: Any) -> TypeAdapter[Any]:
 
     try:
         adapter = pydantic.TypeAdapter(annotation)
-        # Force the schema to be built, which raises for an undefined name. pydantic 2.9 has no
-        # `rebuild`, but reading `core_schema` does the same.
-        _ = adapter.rebuild() if hasattr(adapter, "rebuild") else adapter.core_schema
+        adapter.rebuild()  # builds the schema now, which raises for an undefined name
     except pydantic.PydanticSchemaGenerationError:
         raise TypeError(f"JSON has no {shape_of(annotation).name}. {_REMEDY}") from None
     except (pydantic.PydanticUserError, NameError, RuntimeError) as error:

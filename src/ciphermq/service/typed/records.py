@@ -109,7 +109,7 @@ def is_always_written(cls: Any, name: str) -> bool:
     """
     if is_pydantic(cls):
         info = pydantic_field_infos(cls)[name]
-        return not (info.exclude or getattr(info, "exclude_if", None))
+        return not (info.exclude or info.exclude_if)
     return hasattr(cls, "__dataclass_fields__") and is_written(cls, name)
 
 
@@ -125,9 +125,7 @@ def pydantic_field_infos(cls: type) -> dict[str, Any]:
     """Return pydantic's `FieldInfo` for each field, or an empty dict for a class that is not
     pydantic's.
     """
-    # Before pydantic 2.10, a model has no `__pydantic_fields__`; only pydantic's dataclasses do.
-    is_old_model = not hasattr(cls, "__pydantic_fields__") and is_pydantic(cls)
-    return getattr(cls, "model_fields" if is_old_model else "__pydantic_fields__", {})
+    return getattr(cls, "__pydantic_fields__", {})
 
 
 def pydantic_config(cls: type) -> dict[str, Any]:

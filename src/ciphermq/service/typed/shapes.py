@@ -203,7 +203,7 @@ def _take_apart(
     if origin is typing.Annotated:
         shape.cls, shape.metadata = None, args[1:]
         return Kind.WRAPPER, args[:1]
-    if origin is typing.Union or origin is UnionType:
+    if origin is UnionType:
         shape.cls = None
         return Kind.UNION, [each for each in args if each is not msgspec.UnsetType]
     if records.is_record(origin):

@@ -143,9 +143,7 @@ class DealerMachine:
         self.context = context
         self._kind = kind
         self._is_req = kind is not PacketKind.DATA
-        """Whether this is a REQ, which alternates requests and answers. It is cached because every
-        `send` checks it, and in Python 3.11 an enum member lookup costs as much as queuing a
-        message."""
+        """Whether this is a REQ, which alternates requests and answers."""
         self._server_name = server_name
         self._new_token = new_token
         self._times = times or Timeouts()

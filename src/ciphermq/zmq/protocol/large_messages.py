@@ -9,9 +9,7 @@ from __future__ import annotations
 import contextlib
 import io
 import itertools
-import mmap
 import struct
-import sys
 from collections.abc import Iterator, Sequence
 from typing import Final
 
@@ -49,8 +47,7 @@ class _LazyBuffer(io.BytesIO):
     """A `BytesIO` that the garbage collector can free while views of it still exist.
 
     In a reference cycle, the collector closes a file before it releases the file's views. `BytesIO`
-    refuses that, so Python 3.13 and later would print an error for a large message whose connection
-    was lost.
+    refuses that, so Python would print an error for a large message whose connection was lost.
     """
 
     __slots__ = ()
@@ -60,34 +57,11 @@ class _LazyBuffer(io.BytesIO):
             super().close()
 
 
-class _MappedBuffer:
-    """A buffer in anonymous memory, used instead of `_LazyBuffer` on Python 3.12.0 and 3.12.1.
-
-    The garbage collector of those versions crashes on a `BytesIO` that is in a reference cycle and
-    still has views. Here, `getvalue` returns a copy.
-    """
-
-    __slots__ = ("_memory", "_size")
-
-    def __init__(self, size: int) -> None:
-        self._size = size
-        self._memory = mmap.mmap(-1, max(1, size))
-
-    def getbuffer(self) -> memoryview:
-        return memoryview(self._memory)[: self._size]
-
-    def getvalue(self) -> bytes:
-        return self._memory[: self._size]
-
-
-_CRASHES: Final = 0x030C0000 <= sys.hexversion < 0x030C0200
-
-
-def lazy_buffer(size: int) -> _LazyBuffer | _MappedBuffer:
+def lazy_buffer(size: int) -> _LazyBuffer:
     """Return a buffer for the `size` bytes that a peer has announced. The system commits memory
     only as the buffer is written, and `getvalue` normally doesn't copy.
     """
-    return _MappedBuffer(size) if _CRASHES else _LazyBuffer(bytes(size))
+    return _LazyBuffer(bytes(size))
 
 
 def index_size(start: Buffer) -> int:

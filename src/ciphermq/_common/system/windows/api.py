@@ -121,7 +121,6 @@ GetConsoleCP: Final = _kernel("GetConsoleCP", UINT)
 GetConsoleMode: Final = _kernel("GetConsoleMode", BOOL, HANDLE, LPVOID)
 PeekConsoleInput: Final = _kernel("PeekConsoleInputW", BOOL, HANDLE, LPVOID, DWORD, LPVOID)
 SetConsoleMode: Final = _kernel("SetConsoleMode", BOOL, HANDLE, DWORD)
-GetTickCount64: Final = _kernel("GetTickCount64", ctypes.c_uint64)
 QueryPerformanceCounter: Final = _kernel("QueryPerformanceCounter", BOOL, LPVOID)
 QueryPerformanceFrequency: Final = _kernel("QueryPerformanceFrequency", BOOL, LPVOID)
 

@@ -6,16 +6,12 @@ import ctypes
 import sys
 import time
 from types import ModuleType
-from typing import Final
 
 from ciphermq._common.system.windows import api
 
 assert sys.platform == "win32"  # noqa: S101
 
 __all__ = ["steady_ns", "unfaked_monotonic", "unfrozen_time_ns"]
-
-_COUNTS_TICKS: Final = time.get_clock_info("monotonic").implementation == "GetTickCount64()"
-"""Whether `time.monotonic` reads the tick count. Since Python 3.13, it reads a finer counter."""
 
 
 def steady_ns(source: ModuleType) -> int:
@@ -26,8 +22,6 @@ def steady_ns(source: ModuleType) -> int:
 
 def unfaked_monotonic() -> float:
     """Read the system's clock behind `time.monotonic`."""
-    if _COUNTS_TICKS:
-        return int(api.GetTickCount64()) / 1000
     count, frequency = ctypes.c_int64(), ctypes.c_int64()
     api.QueryPerformanceCounter(ctypes.byref(count))
     api.QueryPerformanceFrequency(ctypes.byref(frequency))

@@ -109,7 +109,7 @@ def _among(keys: Iterable[Any]) -> str:
 def translate(text: str) -> Translation:
     """Translate the text of a statement that has no arrays.
 
-    Numbered parameters such as ``?1`` are avoided, because some Python versions warn about them.
+    Parameters lose their numbers, because a value that has become a literal must not be bound.
     """
     text = without_hints(text).replace(row_locks.SKIP_LOCKED, "")
     value_indexes = [int(number) - 1 for number in PARAMETER.findall(text)]

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import enum
 import inspect
-import sys
+from annotationlib import Format
 from collections.abc import Callable, Hashable
 from types import AsyncGeneratorType, CoroutineType, GeneratorType
 from typing import Any, Final, SupportsIndex
@@ -47,13 +47,12 @@ def _check_takes_message(argument: str, given: object) -> None:
         raise UsageError(
             f"{argument} must be a function that takes a message, not a {type(given).__name__}"
         )
-    # Since Python 3.14, `signature` evaluates annotations, which fails for a name that is imported
-    # only for type checkers. The format 3, `annotationlib.Format.FORWARDREF`, tolerates such names.
-    options: dict[str, Any] = {"annotation_format": 3} if sys.version_info >= (3, 14) else {}
     try:
         # Check the decorator's own signature, not the wrapped function's. A decorator may supply
-        # that function's further arguments itself.
-        inspect.signature(given, follow_wrapped=False, **options).bind(None)
+        # that function's further arguments itself. An annotation may name what is imported only for
+        # type checkers.
+        own = inspect.signature(given, follow_wrapped=False, annotation_format=Format.FORWARDREF)
+        own.bind(None)
     except TypeError as error:
         raise UsageError(f"{argument} can't be called with a message alone: {error}") from None
     except ValueError:
