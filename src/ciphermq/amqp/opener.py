@@ -75,7 +75,8 @@ class ReceivedAmqp(NamedTuple):
     Attributes:
         body: The body as it was published.
         properties: The properties as they were published, with RabbitMQ's own headers. A sealed
-            message also has the headers `x-ciphermq-id` and `x-ciphermq-sender`.
+            message also has the headers `x-ciphermq-id` and `x-ciphermq-sender`. Timestamps are
+            `datetime`s, and binary headers are `bytearray`s.
         id: An id for deduplication, unique across all senders. Empty if the message was not
             sealed.
         sender: The publisher's client id. Empty if the message was not sealed.

@@ -147,7 +147,8 @@ def _print_problems(
     else:
         print(
             "damaged: restore a backup, or run `ciphermq journal repair` to go on without the lost "
-            "parts"
+            "parts. If only payloads fail their checksums, the broker needs neither: it starts, "
+            "and makes their messages dead letters with the reason `payload-damaged`"
         )
 
 

@@ -236,7 +236,7 @@ def pause(
     """Stop a queue's deliveries until `queues resume`, even across restarts.
 
     Senders can still send, receivers finish what they already have, and messages still expire. In a
-    cluster, all servers must be upgraded.
+    cluster, every server must answer, whereas `queues resume` needs only PostgreSQL.
     """
     administer(access, lambda client: client.pause_queue(queue))
     report(f"queue {queue!r} is paused", {"queue": queue, "paused": True}, as_json=as_json)

@@ -268,6 +268,7 @@ def _print_how_to_retire(replaced: list[Issued], home: Path | None) -> None:
     print(
         "The old key still works. Restart every process that uses the identity, wait until no "
         "waiting message needs the old key, and redrive the dead letters that it has signed, "
-        "because the revocation voids them: see docs/runbooks/keys.md. Only then run\n"
+        "because the revocation voids them: see docs/runbooks/keys.md#restart-every-process. "
+        "Only then run\n"
         f"  ciphermq ca revoke {serials} --reason superseded{home_option(home)}"
     )

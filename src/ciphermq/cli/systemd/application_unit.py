@@ -51,6 +51,7 @@ RestartPreventExitStatus=2
 # After SIGTERM the running handlers finish, so the processes that they have started must go on.
 KillMode=mixed
 # The service asks systemd for as much more time as its handlers' timeouts need.
+# When the machine shuts down, systemd waits for 30 minutes at most.
 TimeoutStopSec=120
 # If the kernel kills a job's child process for its memory, only that job fails.
 OOMPolicy=continue

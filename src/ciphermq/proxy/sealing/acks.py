@@ -9,7 +9,8 @@ proxy has to use the client's channel, without the client noticing:
   not overtake that acknowledgement.
 - On a transacted channel an acknowledgement takes effect at a commit. If the client's transaction
   is empty, the proxy sends a Commit itself, and hides the answer from the client. Otherwise the
-  proxy's acknowledgement joins the client's transaction, and is sent again after a rollback.
+  proxy's acknowledgement joins the client's transaction, and is sent again after a rollback. So
+  the refused message counts against the prefetch limit until that transaction ends.
 - RabbitMQ closes the connection if any method arrives while it is processing a commit. So the proxy
   sends nothing between the client's Commit and its answer.
 """

@@ -37,7 +37,7 @@ _LOCAL_JUMP_MS: Final = 7 * limits.DAY * 1000
 After a forward jump, messages expire by the new time only once a client's clock has confirmed that
 time. A local client reads the same clock as the broker, so its agreement proves nothing. We accept
 it anyway for jumps up to this size, because many brokers have only local clients, and most small
-jumps are corrections.
+jumps are corrections. A container with an address of its own counts as another machine.
 """
 _INTERVAL: Final = 1.0
 """Seconds between two comparisons of the system's clock with the monotonic clock. We must poll,
