@@ -10,7 +10,7 @@ from traceback import walk_tb
 from types import FrameType, FunctionType, TracebackType
 from typing import Any, Final, cast
 
-_MODULE_NAMES: Final[tuple[str, ...]] = ("__name__", "__file__", "__loader__")
+_MODULE_NAMES: Final[tuple[str, ...]] = ("__name__", "__file__", "__spec__", "__loader__")
 """The global variables from which tools, such as error trackers, find a frame's module and its
 source code.
 """
