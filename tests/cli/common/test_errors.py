@@ -10,7 +10,7 @@ import sys
 import pytest
 import typer
 
-from ciphermq import errors
+from ciphermq import __version__, errors
 from ciphermq.cli.common import errors as cli_errors
 from ciphermq.cli.common.errors import ending, exit_status
 from ciphermq.cli.main import make_app, run
@@ -117,7 +117,7 @@ def test_wrong_usage_as_json(capsys: pytest.CaptureFixture[str]) -> None:
 
 def test_the_version_option_prints_the_version(capsys: pytest.CaptureFixture[str]) -> None:
     assert run(["--version"]) == 0
-    assert capsys.readouterr().out.startswith("ciphermq 2.")
+    assert capsys.readouterr().out == f"ciphermq {__version__}\n"
 
 
 def test_a_reader_that_leaves_early_causes_no_error_message() -> None:

@@ -43,7 +43,7 @@ def test_every_help_fits_and_has_all_its_text_but_no_python_types(capsys: Captur
 @pytest.mark.parametrize(
     ("words", "line"),
     [
-        ("send", r"Usage: ciphermq send \[OPTIONS\] TO \[FILE\]"),
+        ("send", r"Usage: ciphermq send \[OPTIONS\] TO \[FILE\]\.\.\."),
         ("send", r"  --json +JSON .*"),
         ("send", r"  -H, --header NAME=VALUE"),
         ("init", r"  --port N +The broker's port\. \[default: 7443\]"),
