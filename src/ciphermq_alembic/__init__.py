@@ -1,10 +1,11 @@
 """A plug-in for Alembic 1.18 and later, which keeps autogenerate from dropping CipherMQ's tables.
 
-Autogenerate drops each table that has no model, and CipherMQ's tables have none.
+Autogenerate drops each table that has no model, and CipherMQ's tables have none. So the plug-in
+hides each table whose name begins with ``ciphermq_``, unless the project's metadata declares it.
 
 Every Alembic command imports this module through an entry point, so the module must be cheap and
-must never fail. That is why it stands outside the package `ciphermq`, which refuses to be imported
-on Windows. It also can't import `alembic.autogenerate`, which is being imported at that time.
+must never fail. That is why it stands outside the package `ciphermq`. It also can't import
+`alembic.autogenerate`, which is being imported at that time.
 """
 
 from __future__ import annotations

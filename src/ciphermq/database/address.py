@@ -232,6 +232,11 @@ def _of_pairs(text: str) -> dict[str, str]:
 
 
 def _of_django(database: Mapping[str, Any]) -> dict[str, str]:
+    """Return the connection settings in an entry of Django's `DATABASES`.
+
+    Only this entry counts. Our own connections run neither the project's handlers of
+    `connection_created` nor the code of a custom backend.
+    """
     if database["ENGINE"].endswith(("sqlite3", "spatialite", "mysql", "oracle", "dummy")):
         raise UsageError(f"Django's database is not PostgreSQL, but {database['ENGINE']}")
     names = {"USER": "user", "PASSWORD": "password", "HOST": "host"}

@@ -176,7 +176,11 @@ class _CursorHooks(Hooks):
 
 
 class _Psycopg2Hooks(_CursorHooks):
-    """The hooks for psycopg2. Its connections are written in C, so only cursors can be hooked."""
+    """The hooks for psycopg2. Its connections are written in C, so only cursors can be hooked.
+
+    A cursor with its own `cursor_factory` bypasses the hooks, and so can still write after a
+    rollback.
+    """
 
     accepts_scripts = True
 

@@ -2,6 +2,9 @@
 
 If a decorator's wrapper names its parameters, the wrapper's signature counts. If the wrapper takes
 `*args`, the wrapped function's signature counts.
+
+Only a call shows that a non-async wrapper hides an async handler, so such a wrapper runs twice for
+the first messages. An async wrapper avoids that.
 """
 
 from __future__ import annotations

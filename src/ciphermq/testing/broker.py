@@ -212,7 +212,11 @@ class TemporaryBroker:
             wait_while(busy, seconds)
 
     def stop(self) -> None:
-        """Drop all connections and stop the broker, if it is running. Its files are kept."""
+        """Drop all connections and stop the broker, if it is running. Its files are kept.
+
+        The broker always stops cleanly, and keeps its port for `start`. To test a broker that is
+        killed, run `ciphermq server` as a separate process.
+        """
         with self._lock:
             self._opened.stop()
 

@@ -41,7 +41,8 @@ _NewOption = Annotated[
     Path | None,
     typer.Option(
         "--new-passphrase-file",
-        help="File whose first line is the new passphrase. Otherwise a prompt.",
+        help="File whose first line is the new passphrase, or /dev/stdin for a pipe. Otherwise a "
+        "prompt.",
         show_default=False,
     ),
 ]

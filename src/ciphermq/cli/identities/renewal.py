@@ -96,6 +96,10 @@ def enrol(
     An enrolled client or server requests a new certificate well before its old one expires, and `ca
     renew` issues it. Anyone who steals its key can request renewals too, until you revoke the
     certificate.
+
+    --days also applies to the certificates that you issue by hand for enrolled clients and servers,
+    but existing certificates keep their dates. With --grace 0, the broker refuses every expired
+    certificate, so an old copy of an identity can't fetch the current one.
     """
     from msgspec import structs
 

@@ -100,6 +100,10 @@ def revoke(
     A running broker with the new CRL disconnects the revoked clients within seconds, and receivers
     refuse those clients' messages, including the ones that already wait in queues. If one of the
     arguments matches no certificate, nothing is done. The command can be repeated.
+
+    A serial number or a file also revokes the other certificates of the same key if the reason is
+    keyCompromise, or if the CA has replaced that key. Once the CA has enrolled anybody for renewal,
+    it does so for every reason except superseded.
     """
     from ciphermq.crypto.pki import revoke as revoking
     from ciphermq.deployment import Deployment

@@ -79,7 +79,8 @@ def receive(
         typer.Option(
             "--inbox",
             help="Remember in this file which messages are done, and drop their duplicates. With "
-            "--to, the target has each message exactly once, even after a crash.",
+            "--to, the target has each message exactly once, even after a crash. To prune the "
+            "file, open it as a Python `Inbox` with `remember` from time to time.",
         ),
     ] = None,
     command: Annotated[

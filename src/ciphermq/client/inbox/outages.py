@@ -38,7 +38,8 @@ _USE_DISK: Final = (
     " SELECT repeat('x', 1000) FROM generate_series(1, 1000)"
 )
 """A statement that tests for a full disk by briefly using a megabyte. A plain query can't test
-that, because a server with a full disk still answers queries.
+that, because a server with a full disk still answers queries. The Inbox's role needs the privilege
+``TEMPORARY`` for this statement.
 """
 
 _REMEMBERED: Final = 4096

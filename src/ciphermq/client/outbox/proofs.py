@@ -56,7 +56,7 @@ def verify_receipt(
 
     The signer's certificate must have been valid at the receipt's time, and must not be on the CRL.
     Verification still works after the certificate and the CRL have expired, so archive the CRL with
-    the receipt.
+    the receipt. A receipt proves neither the message's content nor who was a member of a group.
 
     Args:
         receipt: One of `MessageState.receipts`.

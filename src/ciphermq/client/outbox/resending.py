@@ -17,6 +17,10 @@ receipts before it. Otherwise a broker could replay an old receipt to keep a sen
 
 A message that its receiver has paused counts as sent at the end of the pause: see `paused_rows`.
 A delayed message counts as sent when it is due, both as a lost message and as evidence.
+
+A message that becomes a dead letter without a rejection, as after a plain receiver's last attempt,
+gets no receipt. So it is resent, and each attempt leaves another dead letter. While that message is
+the oldest, only a later message's receipt can reveal other losses.
 """
 
 from __future__ import annotations
@@ -72,7 +76,8 @@ class Receipts:
 
     Args:
         resend_after: The shortest wait for a receipt before a message is resent. The wait doubles
-            with each attempt, up to 64 times this.
+            with each attempt, up to 64 times this. A relay that runs for a shorter time than this
+            resends only a destination's oldest message, unless the broker has lost its data.
         max_attempts: How many times a message is sent at most, or None to never stop trying. After
             the last attempt the message is in `Outbox.failed`, until `Outbox.retry` sends it again.
             The default is 30, except that a `Service` with `keep_payloads` never stops.

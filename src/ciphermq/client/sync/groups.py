@@ -22,7 +22,9 @@ class Groups:
 
     A change to a group takes effect once it is stored, even if the call then fails or is cancelled.
     The client repeats it within an hour and at its next connection. To let senders see the change
-    sooner, repeat the failed call. A failed `create` must be repeated.
+    sooner, repeat the failed call. A failed `create` must be repeated. If the repeated `create`
+    says that the group exists, the first call has succeeded. A failed `add` is dropped if another
+    copy of the owner changes the group first.
     """
 
     def __init__(self, loop: Loop, own: groups.Groups) -> None:

@@ -6,6 +6,9 @@ the object's own class.
 
 A value that its own class can't read, such as None for `str`, is sent. A handler that takes a dict
 gets all of it, and a handler that names the class rejects it, so nothing changes unnoticed.
+
+To send NaN or infinity, use a pydantic model with `ser_json_inf_nan`. A pydantic field with
+`exclude=True` is not sent, so the receiver gets the field's default.
 """
 
 from __future__ import annotations

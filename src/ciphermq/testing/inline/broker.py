@@ -104,7 +104,8 @@ class InlineBroker:
         Args:
             *services: The receivers.
             advance: How far to move the broker's clock meanwhile, so that delayed messages become
-                due. The application's clock stays as it is.
+                due. The application's clock stays as it is. So a message that is sent afterwards
+                with `at` waits for the whole time from today until then.
             allow_errors: Whether to go on after a failure or a rejection.
 
         Raises:
@@ -125,7 +126,8 @@ class InlineBroker:
         Args:
             *services: The receivers.
             advance: How far to move the broker's clock meanwhile, so that delayed messages become
-                due. The application's clock stays as it is.
+                due. The application's clock stays as it is. So a message that is sent afterwards
+                with `at` waits for the whole time from today until then.
             allow_errors: Whether to go on after a failure or a rejection.
 
         Raises:
