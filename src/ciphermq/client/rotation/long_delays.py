@@ -1,8 +1,8 @@
 """Refuses a delay that the key to which its message is sealed would not outlast.
 
 A receiver with a rotation schedule deletes each key at `max_retention_days`, even if a waiting
-message needs that key. A message with receipts is sealed again and resent, but any other message is
-then lost.
+message needs that key. A service, or an Outbox with `receipts=True`, then seals the message again
+and resends it. Any other message is lost.
 """
 
 from __future__ import annotations

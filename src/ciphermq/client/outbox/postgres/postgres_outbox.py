@@ -155,8 +155,8 @@ class PostgresOutbox(OutboxBase):
             headers: Application headers, sealed like the payload.
             content_type: The payload's media type, sealed like the payload.
             ttl: The time to live, counted from now, or None for no expiry.
-            delay: How long the broker waits before it delivers, at most 365 days. Without receipts,
-                the delay must also fit within the receiver's `max_retention_days`.
+            delay: How long the broker waits before it delivers, at most 365 days. Without
+                `receipts=True`, the delay must also fit within the receiver's `max_retention_days`.
             at: When the broker delivers, instead of `delay`. It needs a time zone.
             key: An ordering key. Messages with the same key, receiver and queue take effect in
                 order: each is sent only when the one before has its receipt. A key needs receipts,
@@ -212,8 +212,8 @@ class PostgresOutbox(OutboxBase):
             exchange: The exchange to send through instead.
             routing_key: The routing key for `exchange`.
             ttl: The time to live, counted from now, or None for no expiry.
-            delay: How long the broker waits before it delivers, at most 365 days. Without receipts,
-                the delay must also fit within the receiver's `max_retention_days`.
+            delay: How long the broker waits before it delivers, at most 365 days. Without
+                `receipts=True`, the delay must also fit within the receiver's `max_retention_days`.
             at: When the broker delivers, instead of `delay`. It needs a time zone.
             source: A name for where the messages were read from.
             position: How far `source` has been read. It is stored in the same transaction, so that
@@ -269,8 +269,8 @@ class PostgresOutbox(OutboxBase):
             headers: Application headers, sealed like the payload.
             content_type: The payload's media type, sealed like the payload.
             ttl: The time to live, counted from now, or None for no expiry.
-            delay: How long the broker waits before it delivers, at most 365 days. Without receipts,
-                the delay must also fit within the receiver's `max_retention_days`.
+            delay: How long the broker waits before it delivers, at most 365 days. Without
+                `receipts=True`, the delay must also fit within the receiver's `max_retention_days`.
             at: When the broker delivers, instead of `delay`. It needs a time zone.
             key: An ordering key. Messages with the same key, receiver and queue take effect in
                 order: each is sent only when the one before has its receipt. A key needs receipts,
@@ -329,8 +329,8 @@ class PostgresOutbox(OutboxBase):
             exchange: The exchange to send through instead.
             routing_key: The routing key for `exchange`.
             ttl: The time to live, counted from now, or None for no expiry.
-            delay: How long the broker waits before it delivers, at most 365 days. Without receipts,
-                the delay must also fit within the receiver's `max_retention_days`.
+            delay: How long the broker waits before it delivers, at most 365 days. Without
+                `receipts=True`, the delay must also fit within the receiver's `max_retention_days`.
             at: When the broker delivers, instead of `delay`. It needs a time zone.
             source: A name for where the messages were read from.
             position: How far `source` has been read. It is stored in the same transaction, so that
