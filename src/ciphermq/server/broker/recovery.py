@@ -66,15 +66,18 @@ class Recovery:
         """The entries in memory, by queue id and `pos`. Used only during a replay."""
         self._crowded: list[Queue] = []
         """Queues with entries that should move to pages on disk after the current record."""
-        self._most_replayed = sys.maxsize
-        self._most: dict[int, int] = {}
+        self._default_entry_limit = sys.maxsize
+        self._entry_limits: dict[int, int] = {}
         """For each queue id, how many entries the queue may have in memory before the replay next
-        moves some to the disk. Queues that are not listed use `_most_replayed`.
+        moves some to the disk. Queues that are not listed use `_default_entry_limit`.
         """
-        self._consumed: dict[int, int] = {}
-        """`Queue.all_switches` by the id of each queue that was consumed from, during a replay."""
-        self._last = 0
-        self._forget_before = 0
+        self._switches_of_consumed: dict[int, int] = {}
+        """The ids of the queues that the journal shows to have had consumers, each with the highest
+        `Queue.all_switches` that a record reports for the queue.
+        """
+        self._last_lsn = 0
+        self._dedup_start_ms = 0
+        """When the deduplication window begins."""
         self._steps: Final[dict[int, Step]] = {
             RecordKind.SNAPSHOT: self._snapshot,
             RecordKind.DECLARE_QUEUE: self._declare_queue,
@@ -101,13 +104,13 @@ class Recovery:
         Batches that were published before the deduplication window are not added to the
         deduplication table.
         """
-        self._forget_before = now - self._state.bounds.dedup_window_ms
+        self._dedup_start_ms = now - self._state.bounds.dedup_window_ms
         if self._state.pager is not None:
-            self._most_replayed = self._state.pager.most_replayed
+            self._default_entry_limit = self._state.pager.most_replayed
 
     def replay(self, lsn: int, kind: int, meta: bytes, size: int, place: int) -> None:
         """Apply a record. `size` and `place` describe its payload, and are 0 if it has none."""
-        self._last = lsn
+        self._last_lsn = lsn
         step = self._steps.get(kind)
         if step is None:
             raise JournalDamaged(
@@ -117,14 +120,14 @@ class Recovery:
         try:
             step(lsn, meta, size, place)
             while self._crowded:
-                self._file(self._crowded.pop())
+                self._page_out(self._crowded.pop())
         except CONTRADICTIONS as error:
             raise JournalDamaged(
                 f"the journal's record {lsn}, of kind {kind}, is not what it should be ({error}): "
                 "another version wrote it; start that one"
             ) from error
 
-    def _file(self, queue: Queue) -> None:
+    def _page_out(self, queue: Queue) -> None:
         """Move some of a queue's entries to the disk, so that a replay needs little memory."""
         entries, pager = self._entries.get(queue.id, {}), self._state.pager
         if pager is not None:
@@ -133,21 +136,21 @@ class Recovery:
             # scans all entries that are still in memory, including those that can never move to the
             # disk. So the more entries remain, the longer we wait before the next call.
             more = max(pager.least_filed, len(entries) // 4)
-            self._most[queue.id] = max(len(entries) + more, pager.most_replayed)
+            self._entry_limits[queue.id] = max(len(entries) + more, pager.most_replayed)
 
     def done(self, now: int) -> None:
         """Finish the replay: make all messages ready."""
         state = self._state
         for queue in state.queues.values():
             queue.restore(self._due(self._entries.get(queue.id, {}).values(), now))
-            if queue.id in self._consumed:
+            if queue.id in self._switches_of_consumed:
                 queue.consumed_ms = state.times.of_day(now)
-                queue.earlier_switches = self._consumed[queue.id]
-        self._consumed.clear()
+                queue.earlier_switches = self._switches_of_consumed[queue.id]
+        self._switches_of_consumed.clear()
         self._entries.clear()
-        self._most.clear()
+        self._entry_limits.clear()
         state.not_durable.clear()
-        state.durable = state.recovered = self._last
+        state.durable = state.recovered = self._last_lsn
         state.deliveries.begin(now)
         state.dedup.recovered(now)
         state.payloads.recovered(state.batches.values())
@@ -199,7 +202,9 @@ class Recovery:
 
     def _note_consumed(self, queue_id: int, switches: int) -> None:
         # A record of an older version has no count, and must not erase an earlier record's count.
-        self._consumed[queue_id] = max(switches, self._consumed.get(queue_id, 0))
+        self._switches_of_consumed[queue_id] = max(
+            switches, self._switches_of_consumed.get(queue_id, 0)
+        )
 
     def _add_queue(self, queue_id: int, spec: QueueSpec) -> None:
         """Add a queue, replacing any earlier queue of the same name.
@@ -299,7 +304,7 @@ class Recovery:
         expires_ms = entry.expires_ms
         if expires_ms:
             self._state.expiries.add(expires_ms, entry)
-        if len(entries) >= self._most.get(queue_id, self._most_replayed):
+        if len(entries) >= self._entry_limits.get(queue_id, self._default_entry_limit):
             self._crowded.append(queue)
 
     def _remove(self, entry: QueueEntry, bits: int) -> None:
@@ -367,7 +372,7 @@ class Recovery:
         for queue_id in record.queues:
             history = delayed_until(record.due_ms) if record.due_ms else None
             self._place(batch, queue_id, lsn, FULL[record.count], history)
-        if record.published_ms > self._forget_before:
+        if record.published_ms > self._dedup_start_ms:
             self._state.dedup.add(
                 batch.sender,
                 batch.id,
@@ -462,7 +467,7 @@ class Recovery:
 
     def _dedup(self, lsn: int, meta: bytes, size: int, place: int) -> None:
         record = records.decode_dedup(meta)
-        if record.newest_ms > self._forget_before:
+        if record.newest_ms > self._dedup_start_ms:
             self._state.dedup.replay(record, lsn)
 
 
