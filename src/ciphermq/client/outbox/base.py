@@ -14,7 +14,7 @@ from ciphermq._common.telemetry import get_logger
 from ciphermq.client.outbox import outcomes, watched_rejections
 from ciphermq.client.outbox.capacity import IF_SENT, IF_WAITING
 from ciphermq.client.outbox.outcomes import FailedMessages, MessageState
-from ciphermq.client.outbox.recovery import forgetting, lost_messages
+from ciphermq.client.outbox.recovery import failed_entries, lost_messages
 from ciphermq.client.outbox.recovery.lost_messages import ResentMessages
 from ciphermq.client.outbox.status import OutboxStatus, read_status_with_jobs
 from ciphermq.client.outbox.store import AddedRows, OutboxStore
@@ -202,7 +202,7 @@ class OutboxBase:
             StoreError: The Outbox can't be written.
         """
         until_ms = arguments.size("until_ms", until_ms)
-        forgetting.forget_failed(self._store, until_ms)
+        failed_entries.forget_failed(self._store, until_ms)
 
     def state(self, message_id: str) -> MessageState:
         """Look up what has become of a message.

@@ -21,7 +21,7 @@ dead letter is lost, and `retained.kept_payloads` for `Outbox.resend`.
 
 `pruning` deletes old receipts, together with the payloads of the last two kinds. After that, the
 Outbox knows nothing of an answered message. A failed or cancelled message stays listed until
-`recovery.forgetting` removes its entry. Only the entries of `Service.cancel` are pruned.
+`recovery.failed_entries` removes its entry. Only the entries of `Service.cancel` are pruned.
 
 Without an explicit `receipts`, a message leaves the waiting table as soon as the broker has
 confirmed its batch: see `relay.sealed_batches`. By default, `watched_rows` then keeps it.
