@@ -75,17 +75,19 @@ class SealedRow(msgspec.Struct, frozen=True, order=True):
     count: int
     due_ms: int = 0
     sealed_ms: int = 0
-    kept: tuple[int, ...] = ()
-    """The `seq` of each encrypted waiting row that the batch contains."""
+    row_seqs: tuple[int, ...] = ()
+    """The `seq` of each encrypted waiting row that the batch contains. Its column is named `kept`,
+    but is unrelated to the table `ciphermq_outbox_kept`.
+    """
     store: str = ""
     """Once the batch is confirmed, the store id of the broker that has confirmed it."""
 
     @classmethod
     def from_row(cls, row: tuple[Any, ...]) -> Self:
         """Decode a row of `read_all`. Raises `ValueError` if the row is damaged."""
-        seq, route, count, due_ms, sealed_ms, kept = row
-        kept_seqs = tuple(int(each) for each in kept.split(",") if each)
-        return cls(seq, route, count, due_ms, sealed_ms, kept_seqs)
+        seq, route, count, due_ms, sealed_ms, listed = row
+        row_seqs = tuple(int(each) for each in listed.split(",") if each)
+        return cls(seq, route, count, due_ms, sealed_ms, row_seqs)
 
     @property
     def is_stale(self) -> bool:
@@ -94,7 +96,7 @@ class SealedRow(msgspec.Struct, frozen=True, order=True):
         That is so if the batch is old, or was dated by a clock that was ahead.
         """
         age = (now_ms() - self.sealed_ms) / 1000
-        return bool(self.kept) and not -limits.CLOCK_SKEW <= age <= RESEAL_AFTER
+        return bool(self.row_seqs) and not -limits.CLOCK_SKEW <= age <= RESEAL_AFTER
 
 
 class BatchToStore(NamedTuple):
@@ -127,7 +129,7 @@ class BatchToStore(NamedTuple):
                     yield row, first
 
     @property
-    def kept(self) -> tuple[int, ...]:
+    def row_seqs(self) -> tuple[int, ...]:
         """The `seq` of the batch's rows, which stay in the waiting table if they are encrypted.
 
         It is empty for unencrypted rows, which are deleted when their batch is stored.
@@ -164,22 +166,26 @@ def store(
     """Store the new batches `sealed`, and delete the `confirmed` ones. Return the new rows."""
     heads = [(it.waiting.route, it.waiting.messages, it.waiting.due_ms, now) for it in sealed]
     new = list(zip(heads, sealed, strict=True))
-    new_rows = [(*head, numbers(it.kept), *it.span, it.data) for head, it in new]
-    unencrypted = [row.seq for it in sealed if not it.kept for row in it.waiting.rows]
+    new_rows = [(*head, numbers(it.row_seqs), *it.span, it.data) for head, it in new]
+    unencrypted = [row.seq for it in sealed if not it.row_seqs for row in it.waiting.rows]
     streams = {it.waiting.route: it.stream for it in sealed if it.stream is not None}
     followers = [each for it in sealed for each in it.numbered(followers=True)]
     seqs = yield from together(
         for_any(_DELETE_SEALED, [row.seq for row in confirmed]),
-        for_any(f"{_DELETE_ROWS} AND receipts = 0", [n for row in confirmed for n in row.kept]),
+        for_any(f"{_DELETE_ROWS} AND receipts = 0", [n for row in confirmed for n in row.row_seqs]),
         # Delete before insert: in SQLite the encrypted batch then overwrites the unencrypted rows,
         # and the file need not grow.
         for_any(_DELETE_ROWS, unencrypted),
-        for_rows(_NOTE_SENT, [row for it in sealed if it.kept for row in _sent(it, policy, now)]),
+        for_rows(
+            _NOTE_SENT, [row for it in sealed if it.row_seqs for row in _sent(it, policy, now)]
+        ),
         follower_rows.noting_first_copies(followers),
         route_numbering.storing(streams),
         InsertReturningSeq(ArraySql(_INSERT_SEALED, new_rows)) if new_rows else None,
     )
-    return [SealedRow(seq, *head, it.kept) for (seq,), (head, it) in zip(seqs, new, strict=True)]
+    return [
+        SealedRow(seq, *head, it.row_seqs) for (seq,), (head, it) in zip(seqs, new, strict=True)
+    ]
 
 
 def _sent(batch: BatchToStore, policy: Receipts, now: int) -> Iterator[tuple[int, ...]]:
@@ -220,8 +226,8 @@ def fail(row: SealedRow, error: CipherMQError, now: int) -> Operation[None]:
     resent or fail later, as if the broker had lost them.
     """
     yield from drop(row)
-    if row.kept:
-        yield from fail_where(f"seq IN ({numbers(row.kept)}) AND receipts = 0", error, now)
+    if row.row_seqs:
+        yield from fail_where(f"seq IN ({numbers(row.row_seqs)}) AND receipts = 0", error, now)
         return
     yield Sql(
         "INSERT INTO ciphermq_outbox_failed (route, count, code, detail, at_ms)"
