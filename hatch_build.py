@@ -2,14 +2,15 @@
 installation.
 
 Each is optional: without a compiler or Python's headers, the installation says so and goes on, and
-the Python code that a module stands for runs instead. The compiler is ``CC`` or the one that has
-built Python.
+the Python code that a module stands for runs instead. The compiler is ``CC``, or else ``cc``: the
+one that has built Python, as `sysconfig` names it, need not exist on this machine.
 
 The modules belong to the AMQP proxy, which Windows refuses. So nothing is compiled there.
 """
 
 from __future__ import annotations
 
+import functools
 import os
 import shlex
 import shutil
@@ -26,10 +27,18 @@ SUFFIX = ".abi3.so"
 """Of a module for Python's limited API: one build serves Python 3.14 and all later versions."""
 
 
+@functools.cache
+def _c23(compiler: str) -> str:
+    """Return the compiler's option for C23, which GCC before 14 knows only by its draft's name."""
+    probe = [*shlex.split(compiler), "-std=c23", "-E", "-x", "c", os.devnull]
+    is_known = subprocess.run(probe, capture_output=True, check=False).returncode == 0
+    return "-std=c23" if is_known else "-std=c2x"
+
+
 def command(source: Path, target: Path) -> list[str]:
     """What compiles one module."""
-    compiler = os.environ.get("CC") or sysconfig.get_config_var("CC") or "cc"
-    options = ["-std=c23", "-O2", "-Wall", "-Wextra", "-fPIC", "-shared"]
+    compiler = os.environ.get("CC") or "cc"
+    options = [_c23(compiler), "-O2", "-Wall", "-Wextra", "-fPIC", "-shared"]
     headers = f"-I{sysconfig.get_path('include')}"
     return [*shlex.split(compiler), *options, headers, str(source), "-o", str(target)]
 

@@ -26,7 +26,8 @@ from fuzz.target import package
 _FOLDER = "FUZZ_SANITIZED_MODULES"
 """The variable that tells a process where the modules are."""
 _OPTIONS = (
-    "-std=c11", "-O1", "-g", "-fPIC", "-shared", "-fno-omit-frame-pointer",
+    "-std=c2x",  # C23, by the name that Debian 12's clang knows too
+    "-O1", "-g", "-fPIC", "-shared", "-fno-omit-frame-pointer",
     "-fsanitize=address,undefined,fuzzer-no-link", "-fno-sanitize-recover=all",
 )  # fmt: skip
 _RERUNS = 8

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import re
 import shutil
 import subprocess
 import sys
@@ -59,7 +58,7 @@ def test_a_source_archive_has_what_its_wheel_is_compiled_from(tmp_path: Path) ->
     unpacked = tmp_path / archive.name.removesuffix(".tar.gz")
 
     wheel = build(_WHEEL, unpacked, tmp_path / "compiled")
-    assert "-cp311-abi3-linux_" in wheel.name
+    assert "-cp314-abi3-linux_" in wheel.name
     assert compiled_in(wheel) == {source.stem for source in SOURCES}
 
     wheel = build(_WHEEL, unpacked, tmp_path / "pure", compiler="false")
@@ -75,7 +74,14 @@ def compiled_in(wheel: Path) -> set[str]:
     return {name.partition(".")[0] for name in names if name.endswith(".so")}
 
 
-def test_the_sources_avoid_what_later_headers_break_for_python_3_11() -> None:
-    """With the headers of 3.12, `Py_RETURN_NONE` adds no reference. 3.13's break `#` formats."""
+def test_a_compiler_that_knows_c23_only_as_a_draft_compiles_the_modules(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Debian 12's own GCC is such a compiler, and pip would hide the warning about its failure."""
+    compiler = tmp_path / "cc"
+    system = shutil.which("gcc-12") or shutil.which("cc")
+    compiler.write_text(f'#!/bin/sh\ncase "$*" in *-std=c23*) exit 1; esac\nexec {system} "$@"\n')
+    compiler.chmod(0o755)
+    monkeypatch.setenv("CC", str(compiler))
     for source in SOURCES:
-        assert re.findall(r"Py_RETURN_\w+|[syzuU]#", source.read_text()) == [], source
+        subprocess.run(hatch_build.command(source, tmp_path / "made.so"), check=True)

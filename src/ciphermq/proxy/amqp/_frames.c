@@ -3,7 +3,6 @@
    Incomplete and malformed frames are left to those Python methods. */
 
 #define Py_LIMITED_API 0x030E0000 /* one build for Python 3.14 and all later ones */
-#define PY_SSIZE_T_CLEAN
 #include <Python.h>
 #include "_frames.h"
 
@@ -13,7 +12,7 @@ PyDoc_STRVAR(step_over_doc,
 "there are, and the method number of the last Close or CloseOk on channel 0, 0 without one.");
 
 static PyObject *
-step_over(PyObject *Py_UNUSED(module), PyObject *arguments)
+step_over(PyObject *, PyObject *arguments)
 {
     Py_buffer buffer;
     Py_ssize_t at, size, frames = 0;
@@ -59,7 +58,7 @@ PyDoc_STRVAR(next_frame_doc,
 "Removes and returns the first frame of the bytearray `held`; None if it is incomplete.");
 
 static PyObject *
-next_frame(PyObject *Py_UNUSED(module), PyObject *arguments)
+next_frame(PyObject *, PyObject *arguments)
 {
     PyObject *held, *frame;
     const uint8_t *data;
@@ -72,7 +71,7 @@ next_frame(PyObject *Py_UNUSED(module), PyObject *arguments)
     data = (const uint8_t *)PyByteArray_AsString(held);
     length = whole_frame(data, PyByteArray_Size(held), limit, limit);
     if (length < 0)
-        return Py_NewRef(Py_None);
+        Py_RETURN_NONE;
     type = data[0];
     channel = data[1] << 8 | data[2];
     frame = take(held, (Py_ssize_t)length + OVERHEAD);
@@ -86,7 +85,7 @@ PyDoc_STRVAR(next_method_doc,
 "of that key.");
 
 static PyObject *
-next_method(PyObject *Py_UNUSED(module), PyObject *arguments)
+next_method(PyObject *, PyObject *arguments)
 {
     PyObject *held, *allowed, *key, *value, *frame;
     const uint8_t *data;
@@ -99,7 +98,7 @@ next_method(PyObject *Py_UNUSED(module), PyObject *arguments)
     data = (const uint8_t *)PyByteArray_AsString(held);
     length = whole_frame(data, PyByteArray_Size(held), limit, limit);
     if (length < 4 || data[0] != METHOD || data[1] || data[2])
-        return Py_NewRef(Py_None);
+        Py_RETURN_NONE;
     key = PyBytes_FromStringAndSize((const char *)data + 7, 4);
     if (key == NULL)
         return NULL;
@@ -108,7 +107,7 @@ next_method(PyObject *Py_UNUSED(module), PyObject *arguments)
     if (value == NULL) {
         if (PyErr_Occurred())
             return NULL;
-        return Py_NewRef(Py_None);
+        Py_RETURN_NONE;
     }
     frame = take(held, (Py_ssize_t)length + OVERHEAD);
     return frame == NULL ? NULL : Py_BuildValue("ON", value, frame);

@@ -4,7 +4,6 @@
    Every length is checked against the received bytes before anything is allocated. */
 
 #define Py_LIMITED_API 0x030E0000 /* one build for Python 3.14 and all later ones */
-#define PY_SSIZE_T_CLEAN
 #include <Python.h>
 #include "_fields.h"
 
@@ -38,7 +37,7 @@ PyDoc_STRVAR(read_start_ok_doc,
 "returns it. None if the payload is not well formed or has more fields than `max_fields`.");
 
 static PyObject *
-read_start_ok(PyObject *Py_UNUSED(module), PyObject *arguments)
+read_start_ok(PyObject *, PyObject *arguments)
 {
     Py_ssize_t max_fields;
     PyObject *payload, *make, *found;
@@ -51,7 +50,7 @@ read_start_ok(PyObject *Py_UNUSED(module), PyObject *arguments)
     if (!take(&rest, 4, &method) || !take_text(&rest, 4, &properties)
             || !take_text(&rest, 1, &mechanism) || !take_text(&rest, 4, &response)
             || !take_text(&rest, 1, &locale) || rest.at != rest.end)
-        return Py_NewRef(Py_None);
+        Py_RETURN_NONE;
 
     found = PyDict_New();
     if (found == NULL)
@@ -60,7 +59,7 @@ read_start_ok(PyObject *Py_UNUSED(module), PyObject *arguments)
         if (max_fields <= 0 || !take_text(&table, 1, &name) || !take(&table, 1, &type)
                 || !take_value(&table, *type.at, &value)) {
             Py_DECREF(found);
-            return Py_NewRef(Py_None);
+            Py_RETURN_NONE;
         }
         if (!add_field(found, make, name, *type.at, value)) {
             Py_DECREF(found);

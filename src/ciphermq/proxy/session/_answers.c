@@ -5,7 +5,6 @@
    byte on. */
 
 #define Py_LIMITED_API 0x030E0000 /* one build for Python 3.14 and all later ones */
-#define PY_SSIZE_T_CLEAN
 #include <Python.h>
 #include <errno.h>
 #include <string.h>
@@ -56,7 +55,7 @@ monotonic(void)
 }
 
 static PyObject *
-answers_new(PyTypeObject *type, PyObject *arguments, PyObject *Py_UNUSED(named))
+answers_new(PyTypeObject *type, PyObject *arguments, PyObject *)
 {
     int file;
     Py_ssize_t max_size;
@@ -171,7 +170,7 @@ expected(Answers *self, const char *data, Py_ssize_t size, PyObject **answer)
 }
 
 static PyObject *
-answers_call(PyObject *object, PyObject *Py_UNUSED(arguments), PyObject *Py_UNUSED(named))
+answers_call(PyObject *object, PyObject *, PyObject *)
 {
     Answers *self = (Answers *)object;
     Py_ssize_t at = 0, size, taken, length, sent;
@@ -179,7 +178,7 @@ answers_call(PyObject *object, PyObject *Py_UNUSED(arguments), PyObject *Py_UNUS
     char *data, *bytes;
 
     if (self->buffer == NULL || self->steps == NULL || self->otherwise == NULL)
-        return Py_NewRef(Py_None);
+        Py_RETURN_NONE;
     if (self->max_size < 1 || self->max_size > PyByteArray_Size(self->buffer)) {
         PyErr_SetString(PyExc_ValueError, "the buffer is smaller");
         return NULL;
@@ -187,7 +186,7 @@ answers_call(PyObject *object, PyObject *Py_UNUSED(arguments), PyObject *Py_UNUS
     data = PyByteArray_AsString(self->buffer);
     size = recv(self->file, data, (size_t)self->max_size, 0);
     if (size < 0 && (errno == EAGAIN || errno == EINTR))
-        return Py_NewRef(Py_None);
+        Py_RETURN_NONE;
     if (size <= 0)
         return PyObject_CallFunction(self->otherwise, "nny", (Py_ssize_t)0,
                                      size ? -(Py_ssize_t)errno : 0, "");
@@ -210,7 +209,7 @@ answers_call(PyObject *object, PyObject *Py_UNUSED(arguments), PyObject *Py_UNUS
     if (taken < 0)
         return NULL;
     if (at == size)
-        return Py_NewRef(Py_None);
+        Py_RETURN_NONE;
     return PyObject_CallFunction(self->otherwise, "nny", at, size, "");
 }
 
@@ -221,7 +220,7 @@ PyDoc_STRVAR(progress_doc,
 "StartOk frame, or None if none has arrived.");
 
 static PyObject *
-answers_progress(PyObject *object, PyObject *Py_UNUSED(nothing))
+answers_progress(PyObject *object, PyObject *)
 {
     const Answers *self = (const Answers *)object;
 
@@ -237,7 +236,7 @@ static PyMethodDef methods[] = {
 PyDoc_STRVAR(held_doc, "held() -> bytes of all StartOks that are kept by any `Answers`");
 
 static PyObject *
-answers_held(PyObject *Py_UNUSED(module), PyObject *Py_UNUSED(nothing))
+answers_held(PyObject *, PyObject *)
 {
     return PyLong_FromSsize_t(held);
 }

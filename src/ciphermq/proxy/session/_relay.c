@@ -5,9 +5,9 @@
    Close or CloseOk, and the end of the connection. */
 
 #define Py_LIMITED_API 0x030E0000 /* one build for Python 3.14 and all later ones */
-#define PY_SSIZE_T_CLEAN
 #include <Python.h>
 #include <errno.h>
+#include <stdbool.h>
 #include <sys/socket.h>
 #include "../amqp/_frames.h"
 
@@ -35,7 +35,7 @@ PyDoc_STRVAR(relay_doc,
 "negative errno; None if no write was attempted.");
 
 static PyObject *
-relay_new(PyTypeObject *type, PyObject *arguments, PyObject *Py_UNUSED(named))
+relay_new(PyTypeObject *type, PyObject *arguments, PyObject *)
 {
     int source, sink;
     Py_ssize_t max_size;
@@ -93,7 +93,7 @@ relay_dealloc(PyObject *object)
 
 /* Returns whether `data` consists of whole frames. Adds their number to `frames`, and stores the
  * method number of the last Close or CloseOk in `closing`. */
-static int
+static bool
 is_whole(const Relay *self, const uint8_t *data, Py_ssize_t size, long long *frames, int *closing)
 {
     Py_ssize_t at = 0;
@@ -101,17 +101,17 @@ is_whole(const Relay *self, const uint8_t *data, Py_ssize_t size, long long *fra
     while (at < size) {
         int64_t length = whole_frame(data + at, size - at, self->limit, self->header_limit);
         if (length < 0)
-            return 0;
+            return false;
         if (closes(data + at, length))
             *closing = closes(data + at, length);
         at += (Py_ssize_t)length + OVERHEAD;
         ++*frames;
     }
-    return 1;
+    return true;
 }
 
 static PyObject *
-relay_call(PyObject *object, PyObject *Py_UNUSED(arguments), PyObject *Py_UNUSED(named))
+relay_call(PyObject *object, PyObject *, PyObject *)
 {
     Relay *self = (Relay *)object;
     Py_ssize_t size, sent;
@@ -120,7 +120,7 @@ relay_call(PyObject *object, PyObject *Py_UNUSED(arguments), PyObject *Py_UNUSED
     char *data;
 
     if (self->buffer == NULL || self->otherwise == NULL)
-        return Py_NewRef(Py_None);
+        Py_RETURN_NONE;
     if (self->max_size > PyByteArray_Size(self->buffer)) {
         PyErr_SetString(PyExc_ValueError, "the buffer has become smaller");
         return NULL;
@@ -128,7 +128,7 @@ relay_call(PyObject *object, PyObject *Py_UNUSED(arguments), PyObject *Py_UNUSED
     data = PyByteArray_AsString(self->buffer);
     size = recv(self->source, data, (size_t)self->max_size, 0);
     if (size < 0 && (errno == EAGAIN || errno == EINTR))
-        return Py_NewRef(Py_None);
+        Py_RETURN_NONE;
     if (size <= 0)
         return PyObject_CallFunction(self->otherwise, "OnO", self, size ? -(Py_ssize_t)errno : 0,
                                      Py_None);
@@ -143,7 +143,7 @@ relay_call(PyObject *object, PyObject *Py_UNUSED(arguments), PyObject *Py_UNUSED
         self->frames += frames;
         if (!closing || self->closing) {
             self->closing = closing ? closing : self->closing;
-            return Py_NewRef(Py_None);
+            Py_RETURN_NONE;
         }
         self->closing = closing;
     }
@@ -157,7 +157,7 @@ PyDoc_STRVAR(counts_doc,
 "`closing` is the method number of the last Close or CloseOk forwarded, or 0 if there was none.");
 
 static PyObject *
-relay_counts(PyObject *object, PyObject *Py_UNUSED(nothing))
+relay_counts(PyObject *object, PyObject *)
 {
     const Relay *self = (const Relay *)object;
 
