@@ -6,7 +6,7 @@ import { existsSync, readFileSync } from "node:fs";
 import { createInterface } from "node:readline";
 import { setTimeout as sleep } from "node:timers/promises";
 
-const results = JSON.parse(readFileSync("results.json", "utf8"));
+import results from "./results.json" with { type: "json" };
 
 const words = ["send", "hospital", "--json-lines", "--outbox", "lab.outbox", "--identity", "lab"];
 const sender = spawn("ciphermq", words, { stdio: ["pipe", "pipe", "inherit"] });

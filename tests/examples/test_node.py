@@ -79,7 +79,7 @@ class Site:
 @pytest.fixture
 def site(tmp_path: Path) -> Iterator[Site]:
     if shutil.which("node") is None and os.environ.get("CI") != "true":
-        pytest.skip("needs Node (on Debian: apt install nodejs)")
+        pytest.skip("needs Node.js 26")
     made = Site(tmp_path / "site")
     try:
         made.run(f"ciphermq init --no-passphrase --port {free_port()}")

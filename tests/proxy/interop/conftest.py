@@ -50,7 +50,7 @@ def endpoints(
 def modules(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """A folder with amqplib in it, as package-lock.json says, every package checked by its hash."""
     if shutil.which("node") is None or shutil.which("npm") is None:
-        missing("Node is not installed (on Debian: apt install nodejs npm)")
+        missing("Node.js 26 is not installed")
     folder = tmp_path_factory.mktemp("node")
     for name in ("package.json", "package-lock.json"):
         shutil.copy(HERE / name, folder)
