@@ -25,7 +25,7 @@ jobs:
     timeout-minutes: 45
     container:
       # The stages install their servers themselves, if they run as root on Debian.
-      image: python:3.11-bookworm
+      image: python:3.14-bookworm # as .python-version says; the stage `versions` installs 3.15
       # Tests kill processes, whose orphans an init must reap. They simulate full disks and cut
       # networks in namespaces, which need privileges. Their temporary files are in shared memory.
       options: --init --privileged --tmpfs /dev/shm:rw,exec,size=8g
@@ -40,16 +40,15 @@ jobs:
           chown --recursive root: "$GITHUB_WORKSPACE" "$HOME"
           apt-get update -qq
           apt-get install -qq --yes --no-install-recommends iproute2
-      - name: Install micromamba, from which the stages get Vault, Helm and Docker Compose
+      - name: Install micromamba, from which the stages get Vault, Helm, Docker Compose and the other Python
         uses: mamba-org/setup-micromamba@v3
         with:
           micromamba-binary-path: /usr/local/bin/micromamba
           init-shell: none
-      - name: Install the newest supported Python
-        if: matrix.stage == 'versions'
+      - name: Install GCC 16 and Node.js 26, which Debian 12 lacks
         run: |
-          micromamba create --yes --quiet --prefix /opt/python --channel conda-forge python=3.14
-          ln --symbolic /opt/python/bin/python3.14 /usr/local/bin/
+          micromamba create --yes --quiet --prefix /opt/tools --channel conda-forge gcc=16 nodejs=26
+          for name in cc gcc node npm; do ln --symbolic "/opt/tools/bin/$name" /usr/local/bin/; done
       - run: .ci/run ${{ matrix.stage }}
         env:
           TOOLS_REQUIRED: "1" # a failed installation of Vault, Helm or Compose must not skip their tests
@@ -69,7 +68,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.12"
+          python-version: "3.15"
       - run: |
           python -m pip install --require-hashes --no-deps -r requirements/windows.txt
           python -m pip install --no-deps --no-build-isolation --editable .
@@ -84,7 +83,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.12"
+          python-version: "3.15"
       - run: make .venv/.dev
       - run: PYTHONPATH=tests .venv/bin/python -m windows
         env:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import re
-import shutil
 import subprocess
 
 import pytest
@@ -19,14 +18,12 @@ STAGES = re.findall(r"^STAGES=\((.*)\)", (ROOT / ".ci/run").read_text(), re.MULT
 def ci(tmp_path):
     """Run `.ci/run` with a `make` that prints its arguments, and fails for the target `failing`."""
     make = tmp_path / "make"
-    make.write_text(
-        '#!/bin/sh\necho "make $*"\necho "on $PYTHON"\necho "CI=$CI"\ntest "$1" != "$FAILING"\n'
-    )
+    make.write_text('#!/bin/sh\necho "make $*"\necho "CI=$CI"\ntest "$1" != "$FAILING"\n')
     make.chmod(0o755)
 
-    def run(*stages, failing="", python="python3"):
+    def run(*stages, failing=""):
         path = f"{tmp_path}:{os.environ['PATH']}"
-        variables = os.environ | {"PATH": path, "FAILING": failing, "PYTHON": python}
+        variables = os.environ | {"PATH": path, "FAILING": failing}
         command = [ROOT / ".ci/run", *stages]
         return subprocess.run(command, env=variables, capture_output=True, text=True, check=False)
 
@@ -66,15 +63,6 @@ def test_the_separate_stages_have_the_linters_the_everyday_tests_and_other_versi
 def test_the_stages_run_as_ci_even_if_the_forge_does_not_say_so(ci, monkeypatch):
     monkeypatch.delenv("CI", raising=False)
     assert "CI=true\n" in ci("test").stdout
-
-
-def test_a_named_python_is_used(ci):
-    assert "on /opt/python\n" in ci("lint", python="/opt/python").stdout
-
-
-def test_an_optimised_python3_is_not_replaced(ci, tmp_path):
-    (tmp_path / "python3").symlink_to(shutil.which("true"))  # it passes the script's check
-    assert "on \n" in ci("lint", python="").stdout
 
 
 def test_a_failed_stage_fails_the_run_after_the_other_named_stages(ci):

@@ -2,7 +2,7 @@
 and `threading`, so that a release which renames one fails here.
 
 Most uses would fail silently: they read with a default, set an attribute, or override a method.
-`make test-versions` runs this file with the lowest and the newest versions.
+`make test-versions` runs this file on the other supported Python too.
 """
 
 from __future__ import annotations

@@ -29,7 +29,7 @@ def locked(lock: str) -> dict[str, Version]:
     return {name: Version(version) for name, version in pins}
 
 
-@pytest.mark.parametrize("lock", ["build", "run", "dev", "site", "lowest", "windows"])
+@pytest.mark.parametrize("lock", ["build", "run", "dev", "site", "windows"])
 def test_a_lock_has_what_pyproject_asks_for(lock: str) -> None:
     """After a change of a dependency: `make lock`."""
     run = PROJECT["dependencies"]
@@ -42,10 +42,9 @@ def test_a_lock_has_what_pyproject_asks_for(lock: str) -> None:
 
 
 @pytest.mark.extended
-# The lock `newest` only replaces a few packages of the others, so it is not complete. pip checks
-# the lock `windows` when `make test-windows` installs it.
+# pip checks the lock `windows` when `make test-windows` installs it.
 @pytest.mark.parametrize(
-    "lock", sorted({path.stem for path in versions.LOCKS.glob("*.txt")} - {"newest", "windows"})
+    "lock", sorted({path.stem for path in versions.LOCKS.glob("*.txt")} - {"windows"})
 )
 def test_a_lock_is_complete_and_accepted_on_every_python(lock: str) -> None:
     """A lock is checked where it is installed: by `make test-all`, `test-versions` or `fuzz`."""
@@ -55,17 +54,14 @@ def test_a_lock_is_complete_and_accepted_on_every_python(lock: str) -> None:
         name not in installed or Version(installed[name].version) != pins[name] for name in pins
     ):
         if os.environ.get("CI") == "true" and Path(sys.prefix) == versions.ROOT / ".venv":
-            assert lock in ("fuzz", "lowest"), (
-                "`make test-all` has not installed this lock's versions"
-            )
-        assert Path(sys.prefix).name != lock, "this environment lacks the versions of its own lock"
+            assert lock == "fuzz", "`make test-all` has not installed this lock's versions"
         pytest.skip(f"requirements/{lock}.txt is not installed here")
     for name in pins:
         accepted = SpecifierSet(installed[name].metadata.get("Requires-Python", ""))
         needed = [Requirement(each) for each in installed[name].requires or []]
-        for minor in range(Version(LOWEST_PYTHON).minor, versions.NEWEST + 1):
-            assert f"3.{minor}.0" in accepted, name
-            python = {"python_version": f"3.{minor}", "python_full_version": f"3.{minor}.0"}
+        for version in versions.PYTHONS:
+            assert f"{version}.0" in accepted, name
+            python = {"python_version": version, "python_full_version": f"{version}.0"}
             for each in needed:
                 if not each.marker or each.marker.evaluate(python):
                     assert canonicalize_name(each.name) in pins, (name, python)
@@ -73,13 +69,6 @@ def test_a_lock_is_complete_and_accepted_on_every_python(lock: str) -> None:
 
 def test_versions_are_chosen_for_the_lowest_python() -> None:
     assert f"--python-version {LOWEST_PYTHON} " in (versions.ROOT / "Makefile").read_text()
-
-
-def test_the_newest_django_is_locked_for_the_pythons_that_it_supports() -> None:
-    """The other locks must work on Python 3.11, and so can't have Django 6."""
-    assert locked("newest")["django"].major >= 6
-    lock = (versions.LOCKS / "newest.txt").read_text()
-    assert re.search(r"^django==\S+ ; python_full_version >= ", lock, re.MULTILINE)
 
 
 def test_each_upper_bound_has_a_reason() -> None:
@@ -107,19 +96,24 @@ def test_the_manual_names_the_tested_versions_of_postgresql() -> None:
     assert f"PostgreSQL {oldest} to {newest}" in page.read_text()
 
 
-def test_a_release_tests_every_python_and_both_ends_of_the_other_versions() -> None:
-    runs = [each for group in versions.RELEASE_RUNS.values() for each in group]
+def test_a_release_tests_every_python_and_both_ends_of_postgresql() -> None:
     supported = re.findall(r"Python :: (3\.\d+)", SETTINGS)
-    assert sorted({each.python for each in runs}) == supported
-    assert {each.postgres for each in runs} >= set(versions.POSTGRES)
-    assert [each.python for each in runs if each.lowest] == supported[:1]
-    assert [each.python for each in runs if each.soak] == supported[-1:]
+    pythons, postgres, soaks = zip(*versions.RELEASE_RUNS.values(), strict=True)
+    assert list(pythons) == list(versions.PYTHONS) == supported
+    assert postgres == versions.POSTGRES
+    assert soaks == (False, True)
+
+
+def test_the_short_selection_names_existing_tests() -> None:
+    for each in versions.SHORT + versions.DATABASE_TESTS:
+        path, _, name = each.partition("::")
+        assert (versions.ROOT / path).exists(), each
+        assert not name or f" {name.partition('[')[0]}" in (versions.ROOT / path).read_text(), each
 
 
 @pytest.mark.parametrize("user", [0, 1000])
 def test_a_release_has_every_run_and_says_if_it_skips_windows(user: int, tmp_path: Path) -> None:
-    (tmp_path / "id").write_text(f"#!/bin/sh\necho {user}\n")
-    (tmp_path / "id").chmod(0o755)
+    write_script(tmp_path / "id", f"echo {user}")
     output = subprocess.check_output(
         ["make", "check-release", "MAKE=echo"],
         cwd=versions.ROOT,
@@ -132,13 +126,39 @@ def test_a_release_has_every_run_and_says_if_it_skips_windows(user: int, tmp_pat
     assert any("test-windows" in remark for remark in remarks) == (user != 0)
 
 
-def test_another_python_is_found_on_the_path(
+def write_script(path: Path, text: str) -> None:
+    path.write_text(f"#!/bin/sh\n{text}\n")
+    path.chmod(0o755)
+
+
+def test_another_python_is_found_on_the_path_and_in_pyenv(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("PATH", str(tmp_path))
-    monkeypatch.setattr(versions.sys, "version_info", type("Version", (), {"minor": 99}))
-    assert versions.interpreters() == {}
-    program = tmp_path / "python3.12"
-    program.write_text("#!/bin/sh\necho /here/python3.12\n")
-    program.chmod(0o755)
-    assert versions.interpreters() == {"3.12": "/here/python3.12"}
+    monkeypatch.setattr(versions, "ENVIRONMENTS", tmp_path)
+    with pytest.raises(SystemExit, match="install micromamba"):
+        versions.interpreter("3.15")
+    write_script(tmp_path / "python3.15", 'test "$PYENV_VERSION" = 3.15 && echo /here/python3.15')
+    assert versions.interpreter("3.15") == "/here/python3.15"
+
+
+@pytest.mark.parametrize(
+    ("name", "script"),
+    [
+        ("python3", "exec {python} {words}"),
+        ("python3.15", "exec {python} {words}"),
+        # pyenv fails in a directory whose .python-version names a missing Python.
+        ("python3", "test ! -e .python-version && exec {python} {words}"),
+    ],
+)
+def test_make_finds_a_supported_python(name: str, script: str, tmp_path: Path) -> None:
+    for each in ("python3", *(f"python{version}" for version in versions.PYTHONS)):
+        write_script(tmp_path / each, "exit 1")
+    write_script(tmp_path / name, script.format(python=sys.executable, words='"$@"'))
+    output = subprocess.check_output(
+        ["make", "--eval", "show: ; @echo $(PYTHON)", "show"],
+        cwd=versions.ROOT,
+        env={"PATH": f"{tmp_path}:{os.environ['PATH']}"},
+        text=True,
+    )
+    assert output.strip() == sys.executable

@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import os
 import subprocess
-import sys
 from pathlib import Path
 
 import pytest
@@ -67,11 +66,6 @@ def _unpack(commit: str, directory: Path) -> Path:
         pytest.skip(why)
     source.parent.mkdir(exist_ok=True)
     subprocess.run(["tar", "-x", "-C", source.parent], input=archive.stdout, check=True)
-    if commit in (RELEASE_B1, RELEASE_B2) and Path(sys.prefix).name == "lowest":
-        # These releases need a newer prometheus-client than `make test-lowest` installs. So they
-        # get the version of the ordinary environment.
-        (package,) = TODAY.parent.glob(".venv/lib/*/site-packages/prometheus_client")
-        (source / package.name).symlink_to(package)
     return source
 
 
