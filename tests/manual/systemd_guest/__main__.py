@@ -16,6 +16,8 @@ from support.user.pages import ROOT, blocks, commands, programs
 
 HERE = Path(__file__).parent
 PAGE = "operations/production"
+PYTHON = commands(PAGE, "Get Python")[0].rpartition("python=")[2]
+"""The version that the guide installs, because Debian's own Python is too old."""
 NEW_DEPENDENCY = "iniconfig"
 """A small package that CipherMQ doesn't need, and that the application begins to use."""
 
@@ -49,6 +51,7 @@ class Guest:
 
 def the_image_is_built(guest: Guest) -> None:
     guest.control("build")
+    guest.control("python", PYTHON)
     root = guest.directory / "root"
     wheels = root / "wheels"
     for directory in (wheels, root / "srv/app", root / "srv/jobs/1", guest.directory / "share"):
@@ -60,7 +63,7 @@ def the_image_is_built(guest: Guest) -> None:
     subprocess.run(
         [*pip, "wheel", "--no-deps", "--no-build-isolation", "-w", wheels, ROOT], check=True
     )
-    download = ["download", "--python-version", "3.11", "--only-binary", ":all:", "-d", wheels]
+    download = ["download", "--python-version", PYTHON, "--only-binary", ":all:", "-d", wheels]
     subprocess.run([*pip, *download, *wheels.iterdir(), NEW_DEPENDENCY], check=True)
     # Under emulation the installation would take many minutes. So the guide's first `pip install`
     # finds its work done.

@@ -16,6 +16,7 @@ fails() { ! "$@"; }
 
 has_logged() { journalctl --quiet --boot --unit "$1" --grep "$2" >/dev/null; }
 pid_of() { systemctl show --value --property MainPID "$1"; }
+python3() { /opt/python/bin/python3 "$@"; } # as the guide says under "Get Python"
 as_app() { runuser --user app -- /opt/ciphermq/bin/python "$@"; }
 
 # Runs SQL on the tables of both services. The waits call this often, so it opens no PAM session, as `runuser` would.
