@@ -204,8 +204,8 @@ class JobWindow:
         if job.ahead is None or not is_quick or call.message.wants_reply:
             return False
         work = TransactionWork(source.inbox, [call.message])
-        work.leave_out([0])
-        work.__enter__()
+        work.include_all()
+        work.begin()
         with self._changed:
             if self._count(_UNRECORDED) < SERVICE_UNRECORDED and self._start_writer():
                 job.call = call
@@ -214,7 +214,7 @@ class JobWindow:
                 if self._has_full_group():
                     self._changed.notify_all()
                 return True
-        work.__exit__(InboxError)  # nothing was committed
+        work.end(committed=False)
         return False
 
     def _start(self, claim: Claim, message: Message) -> ClaimedJob | None:
@@ -392,7 +392,7 @@ class JobWindow:
                 exc_info=error,
             )
             try:
-                _work(job).__exit__(type(error))
+                _work(job).end(committed=False)
                 with suppress(InboxError):
                     self._store.release(job.claim)
                 message.release()
@@ -410,7 +410,7 @@ class JobWindow:
             for job, was_held in zip(jobs, were_held, strict=True):
                 self._recorder.note_recorded(_ahead(job).message, was_held=was_held)
             for job in jobs:
-                _work(job).__exit__(None)
+                _work(job).end(committed=True)
         finally:
             self._remove(jobs)
 
