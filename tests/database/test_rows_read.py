@@ -19,7 +19,7 @@ from ciphermq import Receipts
 from ciphermq._common.clock import now_ms
 from ciphermq.client.outbox import capacity, outcomes
 from ciphermq.client.outbox.base import store_of
-from ciphermq.client.outbox.order import key_holds, key_order
+from ciphermq.client.outbox.order import key_blockers, key_order
 from ciphermq.client.outbox.postgres import old_snapshots
 from ciphermq.client.outbox.postgres.postgres_tables import TABLES, PostgresRelayDatabase
 from ciphermq.client.outbox.relay import (
@@ -187,10 +187,10 @@ def check_holds(database):
     with psycopg.connect(database.url) as db:
         db.execute("SET LOCAL auto_explain.log_min_duration = -1")
         holds = list(
-            db.execute(f"SELECT seq FROM ciphermq_outbox_failed WHERE {key_holds.IS_HOLD}")
+            db.execute(f"SELECT seq FROM ciphermq_outbox_failed WHERE {key_blockers.IS_BLOCKER}")
         )
     with closing(OwnConnection(database.url, TABLES)) as connection:
-        connection.run(key_holds.find_ended(min(holds)[0] - 1))
+        connection.run(key_blockers.find_ended(min(holds)[0] - 1))
 
 
 def check_followers(database):
@@ -314,7 +314,7 @@ async def test_no_periodic_statement_reads_a_weeks_messages(
             prune(31),
             overdue.reset_future_times(now_ms() + WEEK_MS),
             row_reader._used_keys(now_ms()),
-            key_holds.find_ended(0),
+            key_blockers.find_ended(0),
             key_order.ended_unnoticed(b""),
         ):
             await asyncio.to_thread(store.write, operation)

@@ -10,10 +10,10 @@ pytestmark = pytest.mark.extended
 
 WITHOUT_BOTH = """
 from ciphermq.database.operations import together
-from ciphermq.client.outbox.order import key_holds
+from ciphermq.client.outbox.order import key_blockers
 from ciphermq.client.outbox import rejected_messages
 
-key_holds.add = rejected_messages.enter = lambda *_: together()
+key_blockers.add = rejected_messages.enter = lambda *_: together()
 """
 
 

@@ -14,8 +14,8 @@ from ciphermq.client.outbox.outcomes.message_states import (
     state_of,
 )
 from ciphermq.client.outbox.outcomes.receipt_rows import (
+    BlockerEntry,
     FailedEntry,
-    HoldEntry,
     NamedRows,
     OwedRow,
     StoredRejection,
@@ -140,28 +140,28 @@ def test_done_overrules_only_a_rejection_of_the_same_delivery(report, who, route
     )
 
 
-HOLD, CAROLS_HOLD = HoldEntry(3, BOB, BASE), HoldEntry(4, CAROL, BASE)
-HOLDS = {
-    "done": (receipt(done=1), NamedRows([owed()], holds=[HOLD, CAROLS_HOLD]), [HOLD]),
-    "rejected": (receipt(rejected=1), NamedRows([owed()], holds=[HOLD]), []),
-    "done after a redrive": (receipt(done=1), NamedRows(holds=[HOLD]), [HOLD]),
-    "another receiver's": (receipt(done=1), NamedRows([owed()], holds=[CAROLS_HOLD]), []),
-    "from before a restore": (receipt(done=1), NamedRows(holds=[HOLD], **RESTORED), []),
-    "its row is locked": (receipt(done=1), NamedRows(holds=[HOLD], has_locked_rows=True), []),
+BLOCKER, CAROLS_BLOCKER = BlockerEntry(3, BOB, BASE), BlockerEntry(4, CAROL, BASE)
+BLOCKERS = {
+    "done": (receipt(done=1), NamedRows([owed()], blockers=[BLOCKER, CAROLS_BLOCKER]), [BLOCKER]),
+    "rejected": (receipt(rejected=1), NamedRows([owed()], blockers=[BLOCKER]), []),
+    "done after a redrive": (receipt(done=1), NamedRows(blockers=[BLOCKER]), [BLOCKER]),
+    "another receiver's": (receipt(done=1), NamedRows([owed()], blockers=[CAROLS_BLOCKER]), []),
+    "from before a restore": (receipt(done=1), NamedRows(blockers=[BLOCKER], **RESTORED), []),
+    "its row is locked": (receipt(done=1), NamedRows(blockers=[BLOCKER], has_locked_rows=True), []),
     "another row is locked": (
         receipt(done=1),
-        NamedRows([owed()], holds=[HOLD], has_locked_rows=True),
-        [HOLD],
+        NamedRows([owed()], blockers=[BLOCKER], has_locked_rows=True),
+        [BLOCKER],
     ),
 }
-"""A receipt, the stored rows, and the holds that end."""
+"""A receipt, the stored rows, and the blockers that end."""
 
 
-@pytest.mark.parametrize(("report", "found", "ended"), HOLDS.values(), ids=HOLDS)
-def test_only_done_ends_a_hold(report, found, ended):
+@pytest.mark.parametrize(("report", "found", "ended"), BLOCKERS.values(), ids=BLOCKERS)
+def test_only_done_ends_a_blocker(report, found, ended):
     decision = decide(report, found, {}, ROUTES, NOW)
-    assert list(decision.ended_holds.values()) == ended
-    assert decision.hold_routes == [BOB] * (HOLD in found.holds)
+    assert list(decision.ended_blockers.values()) == ended
+    assert decision.blocker_routes == [BOB] * (BLOCKER in found.blockers)
 
 
 @pytest.mark.parametrize(
@@ -183,9 +183,9 @@ CANCELLATIONS = {
     "ended before": (0b100, [SENT], {}, []),
     "a stopped job": (0b011, [SENT], {BOB: 0b001}, [(BOB, 0b011, 0b010)]),
     "two routes": (1, [SENT, SENT._replace(route=CAROL)], {BOB: 1}, [(BOB, 1, 0), (CAROL, 1, 1)]),
-    "a row with a hold": (
+    "a row with a blocker": (
         1,
-        [UNSENT, CancellableCopy(CopyKind.HOLD, BOB, 1, True)],
+        [UNSENT, CancellableCopy(CopyKind.BLOCKER, BOB, 1, True)],
         {},
         [(BOB, 1, 0)],
     ),

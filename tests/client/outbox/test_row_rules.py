@@ -1,4 +1,4 @@
-"""The Outbox's decisions on pauses, holds and blocked keys, as tables of cases."""
+"""The Outbox's decisions on pauses, blockers and blocked keys, as tables of cases."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import pytest
 from ciphermq._common import limits
 from ciphermq.client.outbox import row_states
 from ciphermq.client.outbox.order import key_order
-from ciphermq.client.outbox.order.key_holds import LoneHold, ReportedOutcome, has_ended
+from ciphermq.client.outbox.order.key_blockers import LoneBlocker, ReportedOutcome, has_ended
 from ciphermq.client.outbox.paused_rows import NoticedRow, Postponement, postponement
 from ciphermq.client.outbox.resending import Receipts
 from ciphermq.client.outbox.status import KeyHead
@@ -60,37 +60,37 @@ def test_a_notice_postpones_only_a_sent_row_and_only_forwards(row, said, signed_
     assert postponement(row, said, signed_ms, POLICY) == (expected and Postponement(*expected))
 
 
-# --- holds --------------------------------------------------------------------------------------
+# --- blockers -----------------------------------------------------------------------------------
 
 
-def hold(receivers="bob", queue="", cancellations=0):
-    return LoneHold.from_row((1, BASE, receivers, queue, cancellations, 1))
+def blocker(receivers="bob", queue="", cancellations=0):
+    return LoneBlocker.from_row((1, BASE, receivers, queue, cancellations, 1))
 
 
 def outcome(*, is_done=True, receiver="bob", queue="bob", base=BASE):
     return ReportedOutcome(base, queue, receiver, is_done)
 
 
-HOLDS = {
-    "no receipt": (hold(), [], False),
-    "done": (hold(), [outcome()], True),
-    "rejected": (hold(), [outcome(is_done=False)], False),
-    "done, but a rejection is left": (hold(), [outcome(), outcome(is_done=False)], False),
-    "rejected, then cancelled": (hold(cancellations=1), [outcome(is_done=False)], True),
-    "another message is done": (hold(), [outcome(base=OTHER_BASE)], False),
-    "another receiver is done": (hold(), [outcome(receiver="carol")], False),
-    "done in another queue": (hold(queue="jobs"), [outcome()], False),
+BLOCKERS = {
+    "no receipt": (blocker(), [], False),
+    "done": (blocker(), [outcome()], True),
+    "rejected": (blocker(), [outcome(is_done=False)], False),
+    "done, but a rejection is left": (blocker(), [outcome(), outcome(is_done=False)], False),
+    "rejected, then cancelled": (blocker(cancellations=1), [outcome(is_done=False)], True),
+    "another message is done": (blocker(), [outcome(base=OTHER_BASE)], False),
+    "another receiver is done": (blocker(), [outcome(receiver="carol")], False),
+    "done in another queue": (blocker(queue="jobs"), [outcome()], False),
     "done by one of a queue's receivers": (
-        hold("bob,carol", "jobs"),
+        blocker("bob,carol", "jobs"),
         [outcome(receiver="carol", queue="jobs")],
         True,
     ),
 }
 
 
-@pytest.mark.parametrize(("lone_hold", "outcomes", "expected"), HOLDS.values(), ids=HOLDS)
-def test_a_hold_ends_when_its_message_is_done_or_cancelled(lone_hold, outcomes, expected):
-    assert has_ended(lone_hold, outcomes) is expected
+@pytest.mark.parametrize(("lone_blocker", "outcomes", "expected"), BLOCKERS.values(), ids=BLOCKERS)
+def test_a_blocker_ends_when_its_message_is_done_or_cancelled(lone_blocker, outcomes, expected):
+    assert has_ended(lone_blocker, outcomes) is expected
 
 
 # --- the first message of a blocked key ---------------------------------------------------------

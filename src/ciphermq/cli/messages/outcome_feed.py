@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from ciphermq.cli.messages.json_output import JsonOutput, Line
 from ciphermq.client.outbox import marks
 from ciphermq.client.outbox.base import store_of
-from ciphermq.client.outbox.order import key_holds
+from ciphermq.client.outbox.order import key_blockers
 from ciphermq.client.outbox.outcomes.message_states import MessageState, states
 from ciphermq.client.outbox.outcomes.remainders import decode_bits
 from ciphermq.database.operations import Operation, Sql
@@ -96,7 +96,7 @@ def _read_news(place: _FeedPlace) -> Operation[tuple[_FeedPlace, dict[bytes, int
     # Each waiting message with an ordering key has an entry here too, which is not a failure. The
     # place moves past those entries, so that they are read only once.
     rows = yield Sql(
-        f"SELECT seq, id, bits, id IS NOT NULL AND {key_holds.IS_FAILURE} {failures}"
+        f"SELECT seq, id, bits, id IS NOT NULL AND {key_blockers.IS_FAILURE} {failures}"
         " WHERE seq > $1 ORDER BY seq",
         place.failure,
     )

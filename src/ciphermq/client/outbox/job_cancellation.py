@@ -1,7 +1,7 @@
 """Cancels a service's own job in the application's transaction, for `Service.cancel`.
 
-The cancellation marks the job's row of attempts, deletes its waiting row and its hold (see
-`key_holds`), and adds a failed entry. A rollback undoes all that. The application may keep its
+The cancellation marks the job's row of attempts, deletes its waiting row and its blocker (see
+`key_blockers`), and adds a failed entry. A rollback undoes all that. The application may keep its
 transaction open for long, so we don't take the relay's lock. In PostgreSQL, the others meet the
 locked rows like this:
 
@@ -22,7 +22,7 @@ from typing import Final, NamedTuple
 
 from ciphermq._common import clock
 from ciphermq.client.outbox import service_tables
-from ciphermq.client.outbox.order import key_holds
+from ciphermq.client.outbox.order import key_blockers
 from ciphermq.database import attempt_rows
 from ciphermq.database.attempt_rows import AttemptRow, AttemptState
 from ciphermq.database.operations import CountedWrite, Operation, Sql, for_any, together
@@ -74,7 +74,7 @@ def cancel(service: str, message_id: str) -> Operation[bool]:
     if not (yield from _take_from_outbox(key, job.seq, job.due_ms)):
         return False
     yield from attempt_rows.cancel(key, clock.now_ms())
-    yield from key_holds.delete((base, job.route))
+    yield from key_blockers.delete((base, job.route))
     yield Sql(
         "INSERT INTO ciphermq_outbox_failed (route, count, code, detail, at_ms, id, bits)"
         " VALUES ($1::bigint, 1, 'cancelled', $2::text, $3::bigint, $4::bytea, $5::bytea)",

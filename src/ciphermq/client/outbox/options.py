@@ -8,8 +8,8 @@ from typing import Final, NamedTuple
 
 from ciphermq._common import arguments, limits
 from ciphermq._common.quantities import Seconds
-from ciphermq.client.outbox.order import key_holds, key_order
-from ciphermq.client.outbox.order.key_holds import OnReject
+from ciphermq.client.outbox.order import key_blockers, key_order
+from ciphermq.client.outbox.order.key_blockers import OnReject
 from ciphermq.client.outbox.order.key_order import OrderKey
 from ciphermq.client.outbox.resending import Receipts
 from ciphermq.client.sending.outgoing import due_ms, expiry_ms
@@ -73,7 +73,7 @@ class SendOptions(NamedTuple):
             )
         expires_ms = expiry_ms(now_ms, self.ttl)
         due = due_ms(now_ms, self.delay, self.at, expires_ms)
-        holds_key = key_holds.checked(self.on_reject, self.key)
+        holds_key = key_blockers.checked(self.on_reject, self.key)
         may_be_watched = self.receipts and not (asked or self.exchange)
         return Addition(routes, expires_ms, due, asked, key, holds_key, may_be_watched)
 

@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from typing import Any, NamedTuple, Self
 
 from ciphermq.client.outbox import marks, row_locks
-from ciphermq.client.outbox.order import key_holds
+from ciphermq.client.outbox.order import key_blockers
 from ciphermq.client.outbox.outcomes.remainders import decode_bits
 from ciphermq.client.outbox.outcomes.statements import numbers
 from ciphermq.client.outbox.resending import Destination
@@ -46,8 +46,8 @@ class FailedEntry(NamedTuple):
     is_cancelled: bool
 
 
-class HoldEntry(NamedTuple):
-    """An entry that blocks a message's ordering key until the message is done: see `key_holds`."""
+class BlockerEntry(NamedTuple):
+    """An entry that blocks its message's ordering key: see `key_blockers`."""
 
     seq: int
     route: int
@@ -73,7 +73,7 @@ class NamedRows:
 
     owed: list[OwedRow] = field(default_factory=list)
     failed: list[FailedEntry] = field(default_factory=list)
-    holds: list[HoldEntry] = field(default_factory=list)
+    blockers: list[BlockerEntry] = field(default_factory=list)
     rejections: list[StoredRejection] = field(default_factory=list)
     resend_cut_off_ms: int | None = None
     """A time after all batches from before the last `resend`, or None if there was no `resend`."""
@@ -93,8 +93,8 @@ class NamedRows:
             elif kind in ("failed", "cancelled"):
                 entry = FailedEntry(seq, route, base, decode_bits(bits), kind == "cancelled")
                 found.failed.append(entry)
-            elif kind == "hold":
-                found.holds.append(HoldEntry(seq, route, base))
+            elif kind == "blocker":
+                found.blockers.append(BlockerEntry(seq, route, base))
             elif kind == "rejected":
                 found.rejections.append(StoredRejection(base, bits, receipt_id))
             # The other rows are marks. A mark has its name in `kind`, and its value in `seq`.
@@ -122,8 +122,8 @@ def read(
         f" FROM ciphermq_outbox_waiting WHERE {row_locks.without(own, busy)}"
         # A row without `receipts` can lead to several queues, so one receipt must not settle it.
         " AND receipts <> 0 UNION ALL SELECT"
-        f" CASE WHEN {key_holds.IS_HOLD} THEN 'hold' WHEN code = 'cancelled' THEN 'cancelled'"
-        " ELSE 'failed' END, seq, route, id, count, bits,"
+        f" CASE WHEN {key_blockers.IS_BLOCKER} THEN 'blocker'"
+        " WHEN code = 'cancelled' THEN 'cancelled' ELSE 'failed' END, seq, route, id, count, bits,"
         f" 0, NULL::bytea FROM ciphermq_outbox_failed WHERE {own}"
         " UNION ALL SELECT 'rejected', 0, 0, id, 0, bits, 0, receipt FROM ciphermq_outbox_outcome"
         f" WHERE {among} AND done = 0"

@@ -9,7 +9,7 @@ receiver's Inbox drops. These are the rules, to which the comments below refer:
 3. It settles such a copy as done or rejected, whether the copy still waits or has failed since.
 4. A cancelled copy can become done, but not rejected.
 5. "Done" overrules an earlier rejection of the same delivery, whose dead letter was redriven.
-6. Only "done" ends a hold, which blocks the message's ordering key.
+6. Only "done" ends a blocker, which blocks the message's ordering key.
 """
 
 from __future__ import annotations
@@ -20,8 +20,8 @@ from typing import Final, NamedTuple, Self
 
 from ciphermq._common import limits
 from ciphermq.client.outbox.outcomes.receipt_rows import (
+    BlockerEntry,
     FailedEntry,
-    HoldEntry,
     NamedRows,
     OwedRow,
     StoredRejection,
@@ -86,10 +86,10 @@ class ReceiptDecision:
     """These messages are no longer rejected. If the receipt is trusted, they are done. Otherwise
     they must be sent again.
     """
-    ended_holds: dict[bytes, HoldEntry]
-    """The holds to delete, by row id."""
-    hold_routes: list[int]
-    """The routes on which the receipt's messages have holds, whether or not those end."""
+    ended_blockers: dict[bytes, BlockerEntry]
+    """The blockers to delete, by row id."""
+    blocker_routes: list[int]
+    """The routes on which the receipt's messages have blockers, whether or not those end."""
     due_ms: int
     """The latest due time among the named waiting rows whose delay has passed, or 0."""
 
@@ -119,10 +119,12 @@ def decide(
 
     # Rule 2. A receipt from a queue or receiver that a row was not sent to shows only that the
     # broker has misrouted the message.
-    named_routes = {row.route for rows in (found.owed, found.failed, found.holds) for row in rows}
+    named_routes = {
+        row.route for rows in (found.owed, found.failed, found.blockers) for row in rows
+    }
     own = {each for each in named_routes if each in routes and where in destinations(routes[each])}
-    holds = {hold.base: hold for hold in found.holds if hold.route in own}
-    hold_routes = sorted({hold.route for hold in found.holds} & own)
+    blockers = {blocker.base: blocker for blocker in found.blockers if blocker.route in own}
+    blocker_routes = sorted({blocker.route for blocker in found.blockers} & own)
 
     # Rule 5. Even an untrusted receipt shows that the dead letter has been consumed.
     redriven = [
@@ -134,7 +136,7 @@ def decide(
 
     # Rule 1.
     if not is_trusted(said, found):
-        return ReceiptDecision(False, [], redriven, {}, hold_routes, due_ms=0)
+        return ReceiptDecision(False, [], redriven, {}, blocker_routes, due_ms=0)
 
     # Rules 3 and 4.
     answered = []
@@ -148,15 +150,15 @@ def decide(
             answered.append(AnsweredRow(row, its_done, its_rejected))
 
     # Rule 6. A message with an ordering key is alone in its row, and so has the first bit.
-    ended_holds = {base: hold for base, hold in holds.items() if done[base] & 1}
+    ended_blockers = {base: blocker for base, blocker in blockers.items() if done[base] & 1}
     if found.has_locked_rows:
-        # `Service.cancel` locks a job's hold together with its waiting row. So a hold is known to
-        # be free only if its waiting row was free.
+        # `Service.cancel` locks a job's blocker together with its waiting row. So a blocker is
+        # known to be free only if its waiting row was free.
         free = {row.base for row in found.owed}
-        ended_holds = {base: hold for base, hold in ended_holds.items() if base in free}
+        ended_blockers = {base: blocker for base, blocker in ended_blockers.items() if base in free}
 
     due_ms = max((row.due_ms for row in found.owed if row.due_ms <= now_ms), default=0)
-    return ReceiptDecision(True, answered, redriven, ended_holds, hold_routes, due_ms)
+    return ReceiptDecision(True, answered, redriven, ended_blockers, blocker_routes, due_ms)
 
 
 def is_trusted(said: Receipt, found: NamedRows) -> bool:

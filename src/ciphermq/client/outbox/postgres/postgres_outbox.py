@@ -13,7 +13,7 @@ from ciphermq._common.clock import from_source
 from ciphermq._common.quantities import Seconds
 from ciphermq.client.outbox.base import OutboxBase
 from ciphermq.client.outbox.options import SendOptions
-from ciphermq.client.outbox.order.key_holds import OnReject
+from ciphermq.client.outbox.order.key_blockers import OnReject
 from ciphermq.client.outbox.order.key_order import OrderKey
 from ciphermq.client.outbox.postgres.postgres_store import PostgresOutboxStore
 from ciphermq.client.outbox.postgres.postgres_tables import TABLES

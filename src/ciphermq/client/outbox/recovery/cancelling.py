@@ -13,7 +13,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Final, NamedTuple, Self
 
 from ciphermq.client.outbox import outcomes, rejected_messages, watched_rejections
-from ciphermq.client.outbox.order import key_holds, key_order
+from ciphermq.client.outbox.order import key_blockers, key_order
 from ciphermq.client.outbox.store import OutboxStore
 from ciphermq.database.operations import Operation, Sql
 from ciphermq.errors import NoReceipt, UsageError
@@ -126,8 +126,7 @@ class Cancellation:
         asked = dict.fromkeys(_in_cancelling_order(own), 0)
         for copy in own:
             if copy.base is not None:
-                # An entry that only blocks an ordering key (a hold) has no bitmap, and stands for
-                # one message.
+                # A blocker (see `key_blockers`) has no bitmap, and stands for one message.
                 asked[copy.base] |= copy.bits or 1
         self._note_sent_copies(asked, {})
         self._cancel(asked)
@@ -207,10 +206,10 @@ def _sent_copies(bases: Sequence[bytes]) -> Operation[list[tuple[bytes, int, Bit
             f" AND receipts <> {key_order.HELD}"
             " UNION ALL SELECT id, route, bits FROM ciphermq_outbox_failed f"
             " WHERE id = ANY ($1::bytea[])"
-            f" AND (code = '{NoReceipt.code}' OR {key_holds.IS_ALONE})",
+            f" AND (code = '{NoReceipt.code}' OR {key_blockers.IS_ALONE})",
             some,
         )
-    # An entry that only blocks an ordering key (a hold) has no bitmap, and stands for one message.
+    # A blocker has no bitmap, and stands for one message.
     return [(base, route, int.from_bytes(bits, "little") or 1) for base, route, bits in found]
 
 

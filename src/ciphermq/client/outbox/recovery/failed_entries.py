@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-from ciphermq.client.outbox.order import key_holds, key_order
+from ciphermq.client.outbox.order import key_blockers, key_order
 from ciphermq.client.outbox.outcomes import LOCK, numbers
 from ciphermq.client.outbox.retained import failed_payloads
 from ciphermq.client.outbox.store import OutboxStore
@@ -12,7 +12,7 @@ from ciphermq.database.operations import Operation, Sql, query
 
 # ruff: noqa: S608 - only constants and numbers are put into statements
 
-_FAILED_UNTIL: Final = f"at_ms <= $1::bigint AND {key_holds.IS_FAILURE}"
+_FAILED_UNTIL: Final = f"at_ms <= $1::bigint AND {key_blockers.IS_FAILURE}"
 
 
 def forget_failed(
@@ -39,7 +39,7 @@ def _forget(seqs: list[int], until_ms: int, stays: str) -> Operation[tuple[int, 
     those = f"FROM ciphermq_outbox_failed AS f WHERE {chosen}"
     total, staying = yield from _count_messages(those, stays, until_ms)
     named = yield Sql(f"SELECT id {those} AND id IS NOT NULL AND code <> 'cancelled'", until_ms)
-    yield from key_holds.delete_with_failures(f"{chosen} AND NOT ({stays})", until_ms)
+    yield from key_blockers.delete_with_failures(f"{chosen} AND NOT ({stays})", until_ms)
     yield Sql(f"DELETE {those} AND NOT ({stays})", until_ms)
     if bases := [base for (base,) in named]:
         yield from key_order.given_up(bases)

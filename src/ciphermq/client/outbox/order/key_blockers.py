@@ -2,11 +2,11 @@
 
 Later messages with that key wait until the rejected one is done or cancelled.
 
-Such a message is added together with a *hold*. A hold is an entry of `ciphermq_outbox_failed` that
-has the message's id and route, and a message count of 0. Every release that supports ordering keys
-treats a message with an entry in that table as pending, and no receipt names an entry that has no
-messages. So even a relay of 2.0.0b4, which doesn't know holds, keeps the key blocked. However, that
-relay doesn't delete the hold when the message is done. `find_ended` finds such holds later.
+Such a message is added together with a *blocker*: an entry of `ciphermq_outbox_failed` that has the
+message's id and route, and a message count of 0. Every release that supports ordering keys treats a
+message with an entry in that table as pending, and no receipt names an entry that has no messages.
+So even a relay of 2.0.0b4, which doesn't know blockers, keeps the key blocked. However, that relay
+doesn't delete the blocker when the message is done. `find_ended` finds such blockers later.
 """
 
 from __future__ import annotations
@@ -32,19 +32,19 @@ from ciphermq.protocol.receipt import parse as parse_receipt
 OnReject = Literal["continue", "hold"]
 
 CODE: Final = "holds-key"
-IS_HOLD: Final = f"code = '{CODE}'"
+IS_BLOCKER: Final = f"code = '{CODE}'"
 IS_FAILURE: Final = f"code <> '{CODE}'"
-"""The SQL condition for the real failures in `ciphermq_outbox_failed`. That table also has entries
-that only block an ordering key (holds).
+"""The SQL condition for the real failures in `ciphermq_outbox_failed`. That table also has
+blockers.
 """
 
 _FAILED: Final = "ciphermq_outbox_failed"
 _INSERT: Final = (
     f"INSERT INTO {_FAILED} (count, code, detail, at_ms, id, route) SELECT 0, '{CODE}', '', 0,"
 )
-_HAD_HOLD: Final = 2
+_HAD_BLOCKER: Final = 2
 """A payload that is kept for resending has this value in its column `receipts` if its message was
-added with ``on_reject="hold"``. The message then gets a new hold when it is resent.
+added with ``on_reject="hold"``. The message then gets a new blocker when it is resent.
 """
 
 
@@ -61,28 +61,28 @@ def _count(table: str, row: str, condition: str = "1 = 1") -> str:
     return f"(SELECT count(*) FROM {table} x WHERE {same} AND {condition})"
 
 
-def has_hold(row: str) -> str:
+def has_blocker(row: str) -> str:
     """Return the SQL condition that a message blocks its ordering key if it is rejected.
 
     `row` is the SQL alias of the message's row.
     """
-    return f"{_count(_FAILED, row, IS_HOLD)} > 0"
+    return f"{_count(_FAILED, row, IS_BLOCKER)} > 0"
 
 
 def add(entry: Entry) -> Operation[None]:
-    """Store the entry (hold) that blocks a new message's ordering key until the message is done."""
+    """Store the blocker of a new message, which stays until the message is done."""
     yield Sql(f"{_INSERT} $1::bytea, $2::bigint", *entry)
 
 
 def delete(entry: Entry) -> Operation[None]:
-    """Delete a message's hold, if it has one."""
+    """Delete a message's blocker, if it has one."""
     if ids.is_keyed(entry[0]):
-        those = f"id = $1::bytea AND route = $2::bigint AND {IS_HOLD}"
+        those = f"id = $1::bytea AND route = $2::bigint AND {IS_BLOCKER}"
         yield Sql(f"DELETE FROM {_FAILED} WHERE {those}", *entry)
 
 
 def deleting(seqs: Sequence[int]) -> Sql | None:
-    """Return the statement that deletes the key-blocking entries (holds) with these `seq` values.
+    """Return the statement that deletes the blockers with these `seq` values.
 
     The caller runs the statement with `together`. The result is None if `seqs` is empty.
     """
@@ -90,12 +90,12 @@ def deleting(seqs: Sequence[int]) -> Sql | None:
 
 
 def delete_with_failures(condition: str, *values: object) -> Operation[None]:
-    """Delete the holds of the failed messages that match `condition`.
+    """Delete the blockers of the failed messages that match `condition`.
 
     `condition` refers to the failed table as ``f``. Call this before those entries are deleted.
     """
     yield Sql(
-        f"DELETE FROM {_FAILED} WHERE {IS_HOLD} AND (id, route) IN"
+        f"DELETE FROM {_FAILED} WHERE {IS_BLOCKER} AND (id, route) IN"
         f" (SELECT id, route FROM {_FAILED} f WHERE code <> 'cancelled' AND {condition})",
         *values,
     )
@@ -104,36 +104,38 @@ def delete_with_failures(condition: str, *values: object) -> Operation[None]:
 def note_in_kept(bases: Sequence[bytes], routes: Iterable[int] = ()) -> Operation[None]:
     """Note in the kept payloads with the ids `bases` that they had ``on_reject="hold"``.
 
-    Call this before their holds are deleted, so that `restore` can recreate them. Each subscriber
-    of a topic has its own kept payload with the message's id. With `routes`, only the payloads on
-    those routes are updated.
+    Call this before their blockers are deleted, so that `restore` can recreate them. Each
+    subscriber of a topic has its own kept payload with the message's id. With `routes`, only the
+    payloads on those routes are updated.
     """
-    note = f"UPDATE {kept_payloads.TABLE} SET receipts = {_HAD_HOLD} WHERE id = ANY ($1::bytea[])"
+    note = (
+        f"UPDATE {kept_payloads.TABLE} SET receipts = {_HAD_BLOCKER} WHERE id = ANY ($1::bytea[])"
+    )
     listed = ", ".join(f"{route:d}" for route in routes)
     of_routes = f" AND route IN ({listed})" if listed else ""
     yield from together(for_any(note + of_routes, bases))
 
 
 def restore(kept: Mapping[int, bytes]) -> Operation[None]:
-    """Recreate the key-blocking entries (holds) of resent messages that had ``on_reject="hold"``.
+    """Recreate the blockers of resent messages that had ``on_reject="hold"``.
 
     `kept` maps the `seq` of each kept payload to its row's id.
     """
     insert = (
         f"{_INSERT} id, route FROM {kept_payloads.TABLE} k WHERE seq = ANY ($1::bigint[])"
-        f" AND receipts = {_HAD_HOLD} AND NOT {has_hold('k')}"
+        f" AND receipts = {_HAD_BLOCKER} AND NOT {has_blocker('k')}"
     )
     yield from together(for_any(insert, [seq for seq, base in kept.items() if ids.is_keyed(base)]))
 
 
 def find_ended(after: int) -> Operation[tuple[list[int], int]]:
-    """Find the entries (holds) that still block an ordering key although their messages have ended.
+    """Find the blockers that remain although their messages have ended.
 
-    A relay of an earlier release doesn't delete a message's hold when the message is done. Holds
-    are in the table of failed messages. One call reads one page of that table, beginning with the
-    first row whose `seq` is above `after`.
+    A relay of an earlier release doesn't delete a message's blocker when the message is done.
+    Blockers are in the table of failed messages. One call reads one page of that table, beginning
+    with the first row whose `seq` is above `after`.
 
-    Returns the `seq` of each such hold, and the `seq` at which to continue, or 0 after the last
+    Returns the `seq` of each such blocker, and the `seq` at which to continue, or 0 after the last
     page.
     """
     is_alone = yield from _read_page(after)
@@ -151,9 +153,9 @@ def _read_page(after: int) -> Operation[dict[int, bool]]:
 
 
 def release_ended(seqs: Sequence[int]) -> Operation[None]:
-    """Unblock ordering keys by deleting the leftover entries (holds) that `find_ended` has found.
+    """Unblock ordering keys by deleting the leftover blockers that `find_ended` has found.
 
-    A hold stays if its message has been put back for sending in the meantime.
+    A blocker stays if its message has been put back for sending in the meantime.
     """
     ended = yield from _ended(seqs)
     yield from note_in_kept(list(ended.values()))
@@ -163,14 +165,16 @@ def release_ended(seqs: Sequence[int]) -> Operation[None]:
 
 _FAILURES: Final = _count(_FAILED, "f", f"{IS_FAILURE} AND code <> 'cancelled'")
 _CANCELLATIONS: Final = _count(_FAILED, "f", "code = 'cancelled' AND x.seq > f.seq")
-IS_ALONE: Final = f"{IS_HOLD} AND {_count('ciphermq_outbox_waiting', 'f')} = 0 AND {_FAILURES} = 0"
-"""The SQL condition that the entry ``f`` only blocks an ordering key (it is a hold), and that its
-message is neither waiting to be sent nor failed.
+IS_ALONE: Final = (
+    f"{IS_BLOCKER} AND {_count('ciphermq_outbox_waiting', 'f')} = 0 AND {_FAILURES} = 0"
+)
+"""The SQL condition that the entry ``f`` is a blocker, and that its message is neither waiting to
+be sent nor failed.
 """
 
 
-class LoneHold(NamedTuple):
-    """A hold whose message is neither waiting to be sent nor failed."""
+class LoneBlocker(NamedTuple):
+    """A blocker whose message is neither waiting to be sent nor failed."""
 
     seq: int
     base: bytes
@@ -195,22 +199,21 @@ class ReportedOutcome(NamedTuple):
     is_done: bool
 
 
-def has_ended(hold: LoneHold, outcomes: Container[ReportedOutcome]) -> bool:
-    """Return whether a hold's message is cancelled, or is done and has no rejection left."""
+def has_ended(blocker: LoneBlocker, outcomes: Container[ReportedOutcome]) -> bool:
+    """Return whether a blocker's message is cancelled, or is done and has no rejection left."""
     reported = {
         is_done
-        for queue, receiver in destinations(hold.route)
+        for queue, receiver in destinations(blocker.route)
         for is_done in (False, True)
-        if ReportedOutcome(hold.base, queue, receiver, is_done) in outcomes
+        if ReportedOutcome(blocker.base, queue, receiver, is_done) in outcomes
     }
-    return hold.is_cancelled or reported == {True}
+    return blocker.is_cancelled or reported == {True}
 
 
 def _ended(seqs: Sequence[int]) -> Operation[dict[int, bytes]]:
-    """Return those holds among `seqs` whose messages are done or cancelled.
+    """Return those blockers among `seqs` whose messages are done or cancelled.
 
-    A hold is an entry that blocks a message's ordering key. The result maps each hold's `seq` to
-    its message's id.
+    The result maps each blocker's `seq` to its message's id.
     """
     if not seqs:
         return {}
@@ -223,9 +226,9 @@ def _ended(seqs: Sequence[int]) -> Operation[dict[int, bytes]]:
         f" WHERE f.seq = ANY ($1::bigint[]) AND {IS_ALONE}",
         list(seqs),
     )
-    holds = [LoneHold.from_row(row) for row in rows]
-    outcomes = yield from _outcomes([hold.base for hold in holds if hold.has_done_receipt])
-    return {hold.seq: hold.base for hold in holds if has_ended(hold, outcomes)}
+    blockers = [LoneBlocker.from_row(row) for row in rows]
+    outcomes = yield from _outcomes([each.base for each in blockers if each.has_done_receipt])
+    return {blocker.seq: blocker.base for blocker in blockers if has_ended(blocker, outcomes)}
 
 
 def _outcomes(bases: list[bytes]) -> Operation[set[ReportedOutcome]]:
