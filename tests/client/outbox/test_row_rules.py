@@ -6,7 +6,6 @@ import pytest
 
 from ciphermq._common import limits
 from ciphermq.client.outbox import row_states
-from ciphermq.client.outbox.order import key_order
 from ciphermq.client.outbox.order.key_blockers import LoneBlocker, ReportedOutcome, has_ended
 from ciphermq.client.outbox.paused_rows import NoticedRow, Postponement, postponement
 from ciphermq.client.outbox.resending import Receipts
@@ -99,8 +98,8 @@ def test_a_blocker_ends_when_its_message_is_done_or_cancelled(lone_blocker, outc
 @pytest.mark.parametrize(
     ("attempts", "receipts", "failures", "done", "expected"),
     [
-        (1, key_order.STAGED, 0, 1, "staged"),
-        (0, key_order.HELD, 0, None, "waiting"),
+        (1, row_states.RECEIPTS_STAGED, 0, 1, "staged"),
+        (0, row_states.RECEIPTS_HELD, 0, None, "waiting"),
         (0, 1, 0, None, "waiting"),
         (2, 1, 0, None, "sent"),
         (1, 1, 1, 0, "sent"),

@@ -12,7 +12,6 @@ from typing import Final, Literal, NamedTuple, Self
 import msgspec
 
 from ciphermq.client.outbox import row_states
-from ciphermq.client.outbox.order import key_order
 from ciphermq.client.outbox.outcomes.remainders import decode_bits
 from ciphermq.database.operations import Operation, Rows, Sql
 from ciphermq.protocol import bitmap, ids
@@ -125,7 +124,8 @@ def states(base: bytes, bits: bitmap.Bitmap) -> Operation[list[MessageState]]:
     """Return the states of the messages `bits` of the row `base`."""
     # A relay may be moving a message between tables, so read all of them in one statement.
     rows = yield Sql(
-        f"SELECT CASE WHEN receipts >= {key_order.HELD} THEN 'held' ELSE 'owed' END, unsettled,"
+        f"SELECT CASE WHEN receipts >= {row_states.RECEIPTS_HELD} THEN 'held' ELSE 'owed' END,"
+        " unsettled,"
         # A parked job counts as sent, because it only waits for its time, like one at the broker.
         f" CASE WHEN attempts = 0 AND {row_states.IS_PARKED} THEN 1 ELSE attempts END,"
         " receivers, NULL::bytea FROM ciphermq_outbox_waiting w"

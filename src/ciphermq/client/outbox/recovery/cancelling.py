@@ -12,7 +12,7 @@ from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Final, NamedTuple, Self
 
-from ciphermq.client.outbox import outcomes, rejected_messages, watched_rejections
+from ciphermq.client.outbox import outcomes, rejected_messages, row_states, watched_rejections
 from ciphermq.client.outbox.order import key_blockers, key_order
 from ciphermq.client.outbox.store import OutboxStore
 from ciphermq.database.operations import Operation, Sql
@@ -23,8 +23,9 @@ from ciphermq.protocol.bitmap import Bitmap
 # ruff: noqa: S608 - only constants are put into statements
 
 _COPIES: Final = (
-    f"SELECT id, route, unsettled, receipts = {key_order.HELD}, seq FROM ciphermq_outbox_waiting"
-    " WHERE {0} UNION ALL SELECT id, route, bits, 1 = 0, 0 FROM ciphermq_outbox_failed"
+    f"SELECT id, route, unsettled, receipts = {row_states.RECEIPTS_HELD}, seq"
+    " FROM ciphermq_outbox_waiting WHERE {0}"
+    " UNION ALL SELECT id, route, bits, 1 = 0, 0 FROM ciphermq_outbox_failed"
     " WHERE {0} AND id IS NOT NULL AND code NOT IN ('cancelled', 'batch-expired')"
 )
 
@@ -203,7 +204,7 @@ def _sent_copies(bases: Sequence[bytes]) -> Operation[list[tuple[bytes, int, Bit
         found += yield Sql(
             "SELECT id, route, unsettled FROM ciphermq_outbox_waiting"
             " WHERE id = ANY ($1::bytea[]) AND attempts > 0"
-            f" AND receipts <> {key_order.HELD}"
+            f" AND receipts <> {row_states.RECEIPTS_HELD}"
             " UNION ALL SELECT id, route, bits FROM ciphermq_outbox_failed f"
             " WHERE id = ANY ($1::bytea[])"
             f" AND (code = '{NoReceipt.code}' OR {key_blockers.IS_ALONE})",

@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import Final
 
 from ciphermq._common import clock, limits
+from ciphermq.client.outbox import row_states
 from ciphermq.client.outbox.order import key_order
 from ciphermq.client.outbox.relay.stored_rows import COLUMNS, StoredRow, WaitingMessages
 from ciphermq.client.outbox.store import RelayDatabase
@@ -35,7 +36,7 @@ only each key's head, and the other messages can still be cancelled for certain.
 """
 
 _WAITING: Final = "ciphermq_outbox_waiting"
-_IS_HELD: Final = f"receipts = {key_order.HELD}"
+_IS_HELD: Final = f"receipts = {row_states.RECEIPTS_HELD}"
 
 
 class FollowerRows:

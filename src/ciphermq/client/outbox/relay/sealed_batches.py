@@ -20,7 +20,6 @@ import msgspec
 from ciphermq._common import limits
 from ciphermq._common.clock import now_ms
 from ciphermq.client.outbox import row_states
-from ciphermq.client.outbox.order import key_order
 from ciphermq.client.outbox.outcomes import fail_where, numbers
 from ciphermq.client.outbox.relay import follower_rows, route_numbering
 from ciphermq.client.outbox.relay.route_numbering import RouteStream
@@ -53,7 +52,7 @@ _NOTE_SENT: Final = (
     "UPDATE ciphermq_outbox_waiting SET attempts = attempts + 1, first_number = its_first,"
     # A `resend` may have blocked the row behind earlier messages of its ordering key since the row
     # was read. In that case it must stay blocked.
-    f" sent_ms = its_ms, again_ms = CASE WHEN receipts >= {key_order.HELD} THEN again_ms"
+    f" sent_ms = its_ms, again_ms = CASE WHEN receipts >= {row_states.RECEIPTS_HELD} THEN again_ms"
     " ELSE its_again END"
     " FROM unnest($1::bigint[], $2::bigint[], $3::bigint[], $4::bigint[])"
     " AS t (its_seq, its_first, its_ms, its_again) WHERE seq = its_seq"
