@@ -97,6 +97,8 @@ class LocalCluster:
             "CIPHERMQ_ENGINE__ADDRESSES": ",".join(
                 f"{node.place.address}:{node.port}" for node in self.nodes
             ),
+            # A node on a simulated host has an address outside loopback, but is on this machine.
+            "CIPHERMQ_ENGINE__TLS": "false",
             "CIPHERMQ_ENGINE__USER": rabbitmq.USER,
             "CIPHERMQ_ENGINE__PASSWORD": first.password,
             # Connect through PostgreSQL's Unix socket. A server may run on a simulated host with
