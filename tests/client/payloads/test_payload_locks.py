@@ -6,14 +6,10 @@ import os
 import signal
 from contextlib import closing, contextmanager
 
-import pytest
-
 from ciphermq.client.payloads.assembly import FileAssembly
 from ciphermq.client.payloads.content import FileContent
 from ciphermq.client.payloads.headers import PayloadManifest
 from ciphermq.client.payloads.record import open_record
-
-pytestmark = pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
 
 
 @contextmanager
