@@ -25,6 +25,7 @@ __all__ = [
     "alice",
     "blue",
     "bob",
+    "broker",
     "cluster_cleanup",
     "cluster_database",
     "deployment",
@@ -33,6 +34,7 @@ __all__ = [
     "pytest_generate_tests",
     "rabbitmq",
     "rabbitmq_shared",
+    "short_backoff",
     "template",
 ]
 
