@@ -217,6 +217,54 @@ async def test_a_followed_link_leads_to_each_of_its_targets(site: Site) -> None:
     assert site.received == site.written
 
 
+def point_link(site: Site, name: str) -> str:
+    """Make `name` the file that is written, and return the path of a link that leads to it."""
+    site.name, link = name, site.folder / "current"
+    link.unlink(missing_ok=True)
+    link.symlink_to(name)
+    return str(link)
+
+
+@pytest.mark.posix
+@pytest.mark.parametrize("seed", range(3))
+async def test_a_run_finishes_the_former_target_of_a_link_first(site: Site, seed: int) -> None:
+    chance = random.Random(seed)
+    for day in range(8):
+        link = point_link(site, f"day{day}.log")
+        site.append(*(f"order {len(site.written) + number}" for number in range(5)))
+        await site.kill_after(chance.randint(1, 8), link=link)
+        await site.run(link=link)
+        assert site.received == site.written
+        site.append(f"last of day {day}")
+
+
+@pytest.mark.posix
+async def test_a_links_former_target_is_not_sent_again_and_may_be_deleted(site: Site) -> None:
+    for name in ("monday.log", "tuesday.log"):
+        link = point_link(site, name)
+        site.append(name)
+        assert await site.run(link=link, again=True) == [name]
+    site.path.unlink()
+    point_link(site, "wednesday.log")
+    site.append("last")
+    assert await site.run(link=link) == ["last"]
+
+
+@pytest.mark.posix
+async def test_a_bad_line_in_a_links_former_target_fails_the_run(site: Site) -> None:
+    link = point_link(site, "monday.log")
+    site.append("first")
+    await site.run(link=link)
+    site.append_bytes(b"\xff\n")
+    point_link(site, "tuesday.log")
+    site.append("last")
+    with pytest.raises(UsageError, match=r"line 2 of .*monday\.log"):
+        await site.run(link=link)
+    assert site.received == site.written
+    point_link(site, "monday.log")
+    assert await site.run(link=link) == []
+
+
 @pytest.mark.posix
 @pytest.mark.parametrize("hole", [1, 5000, MAX_V1_TEXT + 9, 2**20 - 2, 2**21 + 5])
 async def test_a_truncation_under_a_writer_without_append_mode_loses_no_line(

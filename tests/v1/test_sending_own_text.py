@@ -57,6 +57,20 @@ def test_each_line_arrives_as_it_was_typed(deployment: ClassicDeployment, genera
     assert received(deployment, generation, len(texts)) == texts
 
 
+@pytest.mark.posix
+def test_a_links_former_target_is_finished_first(deployment: ClassicDeployment) -> None:
+    start_receiver(deployment, "1.4")
+    link = deployment.directory / "current"
+    words = ["sender", str(link), "-c", str(deployment.file("1.4", "sender"))]
+    for day in ("monday", "tuesday"):
+        (file := deployment.directory / day).write_text(f"{day}\n")
+        link.unlink(missing_ok=True)
+        link.symlink_to(file)
+        assert run(words) == 0
+        file.write_text(f"{day}\nlate on {day}\n")
+    assert received(deployment, "1.4", 3) == ["monday", "late on monday", "tuesday"]
+
+
 def test_the_sender_passes_a_line_that_it_cannot_send(
     deployment: ClassicDeployment, capsys: Capture
 ) -> None:

@@ -40,6 +40,16 @@ def test_each_sender_has_the_route_of_each_receiver(home: Path) -> None:
     assert len(keys) == len(RECEIVERS)
 
 
+@pytest.mark.parametrize(
+    ("program", "name", "other"), [("sender", "books", "receiver"), ("receiver", "shop", "sender")]
+)
+def test_a_program_refuses_the_other_programs_file(
+    home: Path, program: str, name: str, other: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    assert run([program, "--config", str(home / "identities" / name / "config.json")]) == 2
+    assert f"is for `ciphermq {other}`" in capsys.readouterr().err
+
+
 @pytest.mark.parametrize("client", SENDERS + RECEIVERS)
 def test_no_program_has_a_right_to_anothers_queue(home: Path, client: str) -> None:
     access = Access(load_server_settings(home / "server/config.toml").access)

@@ -316,6 +316,19 @@ async def test_a_session_lasts_until_it_is_old_or_the_certificate_is_renewed(
         assert (await seal())["enc_session_key"] != third["enc_session_key"]
 
 
+async def test_a_running_sender_does_not_sign_with_a_certificate_of_another_name(
+    site: Site,
+) -> None:
+    """No receiver would open a message that ann has signed for alice."""
+    site.offer()
+    own = signer_of(site.certs, "alice").chain
+    async with site.sender() as seal:
+        for suffix in (".crt", ".key"):
+            ann, alice = (stem_of(site.certs, e).with_suffix(suffix) for e in ("ann", "alice"))
+            shutil.copy(ann, alice)
+        assert records.parse(records.SESSION, (await seal())["signature"]).chain == own
+
+
 @pytest.mark.parametrize("revoked", ["alice", "bob"])
 async def test_a_portion_that_was_held_up_uses_no_certificate_that_is_revoked_since(
     site: Site, pass_days: Callable[[int], None], revoked: str

@@ -286,6 +286,7 @@ def load_client_file[FileT: "ClientFile"](path: Path, kind: type[FileT]) -> tupl
     """
     path = path.absolute()
     values = _parse(path)
+    _check_program(values, path, kind)
     try:
         file = kind.model_validate(values)
     except ValidationError as error:
@@ -297,15 +298,27 @@ def load_client_file[FileT: "ClientFile"](path: Path, kind: type[FileT]) -> tupl
     return _with_absolute_paths(file, path.parent), unknown
 
 
+def _check_program(values: Mapping[str, Any], path: Path, kind: type[ClientFile]) -> None:
+    """Raise `ConfigError` if the file is the other program's.
+
+    A receiver's file would otherwise pass for the file of a 1.4.0 sender. A file with the keys of
+    both programs serves both.
+    """
+    if kind is SenderFile and "senders" in values and "receiver_client_ids" not in values:
+        raise ConfigError(f"{path} is for `ciphermq receiver`: give --config a sender's file")
+    if kind is ReceiverFile and "receiver_client_ids" in values and "queue_name" not in values:
+        raise ConfigError(f"{path} is for `ciphermq sender`: give --config a receiver's file")
+
+
 def _parse(path: Path) -> dict[str, Any]:
     try:
         values = json.loads(textfile.decode(textfile.read_config(path)))
     except FileNotFoundError:
         raise ConfigError(
-            f"{path}: no such file. This is a client of CipherMQ 1.x: name its config.json with "
-            "--config, or write one as docs/start/sender-and-receiver.md shows. With the "
-            "identities of `ciphermq dev` or `ciphermq init`, use `ciphermq send` or "
-            "`ciphermq receive` instead"
+            f"{path}: no such file. Name the program's file, as in `--config "
+            "ciphermq/identities/NAME/config.json`, which `ciphermq init --sender NAME --receiver "
+            "NAME` writes (docs/start/sender-and-receiver.md). With an identity that has no such "
+            "file, use `ciphermq send` or `ciphermq receive` instead"
         ) from None
     except OSError as error:
         raise ConfigError(f"{path}: can't be read: {error.strerror}") from error

@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 
 from ciphermq import Client, connect
+from ciphermq.errors import UsageError
 from ciphermq.identity.identity import Identity
 from ciphermq.protocol.topology import QueueSpec
 from ciphermq.protocol.v1_format import SessionSeal
@@ -121,6 +122,9 @@ async def test_the_receiver_accepts_the_sender_and_the_library(
             alice.identity.trust.trust_v1("bob", bytes.fromhex(fingerprint(KEY.public_key)))
             for _ in range(2):
                 await alice.v1.send("bob", "routed", exchange="x", routing_key="k")
+            for exchange, key in (("x", "k 2"), ("x y", "k")):
+                with pytest.raises(UsageError, match="white space"):
+                    await alice.v1.send("bob", "unreadable", exchange=exchange, routing_key=key)
             await alice.v1.send("bob", "by name", routing_key="q")
         await until_async(lambda: receiver.received == 6 or "refused" in events)
         receiver.stop()

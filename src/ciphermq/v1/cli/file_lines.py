@@ -36,7 +36,7 @@ class _FilesChanged(Exception):
 
 
 class _LinkChanged(Exception):
-    """The followed file was sent to its end, and the user's name for it leads to another file."""
+    """The input was sent to its end, and the user's name for it leads to another file."""
 
 
 class FileLines:
@@ -57,7 +57,7 @@ class FileLines:
 
         With `again`, an input that is finished or gone is sent from its start. With `selected`,
         only one file is read, because line numbers don't apply to the file after a rotation.
-        `link` is a followed path that leads to `path` through a symbolic link, which may change.
+        `link` is the user's path, if it leads to `path` through a symbolic link that may change.
         """
         self._link = link
         self._follows = follows
@@ -81,13 +81,16 @@ class FileLines:
 
     async def begin(self, destinations: Destinations) -> None:
         """Load the position, or store a first one. Raises `StoreError`."""
+        await self._load(destinations, again=self._again)
+
+    async def _load(self, destinations: Destinations, *, again: bool) -> None:
         positions, name = self._positions, self._name
         with suppress(FileNotFoundError):
             moved = await follow_move(positions, name, self._path.stat())
             if former := await follow_rotation(positions, name) or moved:
                 self._say("moved", f"{name} was sent as {former} before", path=name, former=former)
         stored = positions.load(name)
-        if stored is None or (self._again and stored.progress is Progress.FINISHED):
+        if stored is None or (again and stored.progress is Progress.FINISHED):
             self._start_afresh(destinations)
             return
         self._at = stored
@@ -178,31 +181,45 @@ class FileLines:
         with ExitStack() as lock:
             # A link may have changed since the last run, and its former target comes first.
             name = self._positions.last_target(self._link) or self._name
+            await self._turn_to(name, lock)
             while True:
-                await self._turn_to(name, lock)
                 with suppress(_LinkChanged):
                     async with aclosing(self._portions_across_rotations()) as portions:
                         async for portion in portions:
                             yield portion
                     return
-                self._at.link, self._again = "", False
-                self._save()
-                name = os.path.realpath(self._link)  # noqa: ASYNC240 - it reads no content
+                await self._turn_to_new_target(lock)
+
+    async def _turn_to_new_target(self, lock: ExitStack) -> None:
+        """Leave the link's former target, whose problems the run's exit status must still show."""
+        former = self._at
+        problems, first_problem = former.problems, former.first_problem
+        former.link, former.problems, former.first_problem = "", 0, ""
+        if self._has_reached_end:
+            former.progress = Progress.FINISHED
+        self._again = False
+        self._save()
+        target = os.path.realpath(self._link)  # noqa: ASYNC240 - it reads no content
+        await self._turn_to(target, lock)
+        self._at.problems += problems
+        self._at.first_problem = first_problem or self._at.first_problem
+        self._save()
 
     async def _turn_to(self, name: str, lock: ExitStack) -> None:
         """Make the file at the real path `name` the input. `lock` then holds its position."""
         if name != self._name:
             lock.close()
             lock.enter_context(self._positions.locked(name))
-            self._name, self._path = name, Path(name)
+            self._name, self._path, self._has_reached_end = name, Path(name), False
             self._say("following", f"Following {name}", path=name)
-            await self.begin(self._at.destinations)
+            # --again applies to the link's present target, which `begin` has started afresh.
+            await self._load(self._at.destinations, again=False)
         if self._at.link != self._link:
             self._at.link = self._link
             self._save()
 
     def _has_link_changed(self) -> bool:
-        """Return whether a symbolic link in the followed path now leads to another file."""
+        """Return whether a symbolic link in the user's path now leads to another file."""
         is_file = os.path.isfile(self._link)  # noqa: PTH113 - it never raises
         return is_file and os.path.realpath(self._link) != self._name
 
@@ -222,10 +239,10 @@ class FileLines:
                     async with aclosing(self._read(found, file, is_new=is_new)) as portions:
                         async for portion in portions:
                             yield portion
-                if not self._follows:
-                    return
                 if self._has_link_changed():
                     raise _LinkChanged
+                if not self._follows:
+                    return
             await asyncio.sleep(POLL)
 
     async def _locate(self, found: LogFiles) -> tuple[list[LogFile], bool]:

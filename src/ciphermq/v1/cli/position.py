@@ -63,7 +63,7 @@ class Position(msgspec.Struct, kw_only=True):
     path: str = ""
     relative_path: str = ""
     link: str = ""
-    """The path with a symbolic link through which the file is being followed, if any."""
+    """The path with a symbolic link through which the file is being sent, if any."""
     key: str = msgspec.field(default_factory=lambda: secrets.token_hex(32))
     progress: Progress = Progress.UNFINISHED
     offset: int = 0
@@ -145,7 +145,7 @@ class PositionFiles:
         return PositionFiles(self._config)
 
     def last_target(self, link: str) -> str | None:
-        """Return the file that was last followed through `link`, or None."""
+        """Return the file that was last sent through `link`, or None."""
         targets = (each.path for each in self._all() if each.link == link)
         return next(targets, None) if link else None
 

@@ -102,6 +102,9 @@ class V1PeerExchange:
         text = self._ids.text(secrets.randbits(64), bytes(message.payload))
         message_id = f"{self._context.name}-{text.correlation}-{to}"
         route = exchange, to if routing_key is None else routing_key
+        # A session's record separates its fields with spaces, as the text protocol does.
+        if any(character.isspace() for character in "".join(route)):
+            raise UsageError(f"the route {route!r} has white space, which 1.x doesn't allow")
         limit = self._context.timeouts.send
         try:
             async with asyncio.timeout(limit), self._stream.reserve():

@@ -148,12 +148,18 @@ class V1Credentials:
         return body
 
     @holds_secrets
-    def _load_signer(self, _before: FileSigner | None) -> FileSigner:
+    def _load_signer(self, before: FileSigner | None) -> FileSigner:
         path = self._tls.client_key_path
         key = serialization.load_pem_private_key(textfile.read_pem(path), None)
         if not isinstance(key, ec.EllipticCurvePrivateKey):
             raise CertificateError(f"{path} can't sign: it is not on P-256, P-384 or P-521")
         certificate = x509.load_pem_x509_certificate(textfile.read_pem(self._tls.client_cert_path))
+        if before is not None:
+            # The program keeps the name that it started with, and receivers refuse a record that
+            # another client has signed for that name.
+            former = names.client_id_of(names.load(before.chain[0]), usage_required=False)
+            if (name := names.client_id_of(certificate, usage_required=False)) != former:
+                raise CertificateError(f"a change from {former!r} to {name!r} needs a restart")
         return FileSigner(key, (certificate.public_bytes(_DER),))
 
     def _load_verifier(self, before: ChainVerifier | None) -> ChainVerifier:
