@@ -185,8 +185,7 @@ def test_the_guides_test_passes_twice_on_sqlite(project):
     with Path("billing/settings.py").open("a") as settings:
         settings.write(f"\nDATABASES['default'] = {sqlite!r}")
     Path("billing/test_again.py").write_text(TESTS)
-    words = "pytest -p pytest_django.plugin -p ciphermq.testing.pytest -k an_order"
-    assert "2 passed" in python(words)
+    assert "2 passed" in python("pytest -p pytest_django.plugin -k an_order")
     assert {each.name for each in Path().glob("*db*")} == {"test.db.handlers", "test.db.relay"}
 
 
