@@ -28,7 +28,7 @@ def deployment(tmp_path: Path) -> Iterator[ClassicDeployment]:
 
 
 def send(deployment: ClassicDeployment, count: int, **changes: object) -> None:
-    (lines := deployment.directory / "lines.txt").write_text("an order\n" * count)
+    (lines := deployment.directory / f"{count}.txt").write_text("an order\n" * count)
     assert run(["sender", str(lines), "-c", str(deployment.file("1.4.0", "sender", changes))]) == 0
 
 
