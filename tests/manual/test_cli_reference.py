@@ -40,5 +40,5 @@ def test_each_command_leads_to_exactly_its_own_arguments_and_options() -> None:
 
 def test_a_usage_line_has_the_arguments_in_order_and_the_required_options() -> None:
     lines = command_page().splitlines()
-    assert "`ciphermq send TO [FILE]`" in lines
+    assert "`ciphermq send TO [FILE]...`" in lines
     assert "`ciphermq outbox resend DATABASE --to NAME --since TIME`" in lines
