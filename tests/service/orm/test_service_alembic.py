@@ -139,7 +139,7 @@ def test_the_plugin_imports_no_other_package_and_survives_an_unknown_alembic():
 import sys
 from ciphermq_alembic import PLUGIN
 assert not {"alembic", "ciphermq", "sqlalchemy"} & set(sys.modules)
-sys.modules["alembic"] = None
+sys.modules["alembic.util"] = type(sys)("alembic.util")
 PLUGIN.setup(object())
 """
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True)
