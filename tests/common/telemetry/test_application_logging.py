@@ -94,3 +94,17 @@ async def test_a_task_whose_clean_up_fails_after_its_cancellation_ends():
 
     with pytest.raises(OSError, match="disk"):
         await asyncio.create_task(background.restarting(work))
+
+
+def test_an_error_that_python_fails_to_format_goes_to_stderr(tmp_path, capsys, monkeypatch):
+    """Python 3.15.1 imports the package again while it formats the error."""
+    (package := tmp_path / "broken_reports").mkdir()
+    (package / "__init__.py").write_text("import broken_reports.missing")
+    monkeypatch.syspath_prepend(tmp_path)
+    monkeypatch.setattr(logging.getLogger(), "handlers", [logging.StreamHandler()])
+    with pytest.raises(ModuleNotFoundError) as raised:
+        __import__("broken_reports")
+    get_logger("client").error("the handler has failed", exc_info=raised.value)
+    said = capsys.readouterr().err
+    assert "the handler has failed" in said
+    assert "ModuleNotFoundError: No module named 'broken_reports.missing'" in said

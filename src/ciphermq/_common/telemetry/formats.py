@@ -10,6 +10,7 @@ from typing import Final
 from ciphermq._common.escaping import printable
 from ciphermq._common.telemetry.message_log import MessageEvent, escape, lines
 from ciphermq._common.telemetry.record import NOTES, RECORD_FIELDS
+from ciphermq._common.telemetry.tracebacks import format_error
 
 _TEXT: Final = "ciphermq_text"
 """The attribute of a `logging.LogRecord` that caches its formatted text."""
@@ -69,8 +70,9 @@ def parts(record: logging.LogRecord) -> tuple[str, dict[str, object]]:
 
 def traceback_of(record: logging.LogRecord) -> str:
     """Return the record's formatted exception and traceback, or "" if it has none."""
-    if record.exc_info and not record.exc_text:
-        record.exc_text = logging.Formatter().formatException(record.exc_info)
+    _, error, frames = record.exc_info or (None, None, None)
+    if error is not None and not record.exc_text:
+        record.exc_text = format_error(error, frames)
     return record.exc_text or ""
 
 

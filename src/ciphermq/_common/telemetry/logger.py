@@ -16,7 +16,6 @@ from __future__ import annotations
 import logging
 import re
 import sys
-import traceback
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
 from typing import Any, Final
@@ -25,6 +24,7 @@ from ciphermq._common import local_variables
 from ciphermq._common.escaping import printable
 from ciphermq._common.telemetry import sentry
 from ciphermq._common.telemetry.record import RECORD_FIELDS
+from ciphermq._common.telemetry.tracebacks import format_error
 
 ROOT: Final = "ciphermq"
 
@@ -106,7 +106,7 @@ class Logger:
             # One of the application's handlers or filters has raised, so later handlers never got
             # the record. Print it to standard error instead.
             record = logging.LogRecord(self._logger.name, level, "", 0, form, (text,), exc_info)
-            reason = "".join(traceback.format_exception_only(failure)).strip()
+            reason = format_error(failure, None, chain=False)
             setattr(record, RECORD_FIELDS, (event, cleaned | {"log_handler_failed": reason}))
             _print(record)
 
