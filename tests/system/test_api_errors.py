@@ -120,7 +120,7 @@ def test_groups_raise_their_documented_errors(bob: sync.Client) -> None:
 def test_inbox_and_outbox_raise_their_documented_errors(bob: sync.Client, tmp_path: Path) -> None:
     raises(errors.UsageError, ciphermq.Inbox, tmp_path / "inbox", remember=60)
     raises(errors.InboxError, ciphermq.Inbox, tmp_path)
-    raises(errors.StoreError, lambda: ciphermq.Outbox(tmp_path, plaintext=True))
+    raises(errors.StoreError, ciphermq.Outbox, tmp_path, plaintext=True)
     with ciphermq.Outbox(tmp_path / "outbox", plaintext=True) as outbox:
         raises(errors.BatchTooLarge, outbox.add, bytes(MIB), to="alice")
         outbox.add("one", to="nobody")
