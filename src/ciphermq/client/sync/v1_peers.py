@@ -73,6 +73,7 @@ class V1Peers:
 
         Raises:
             ConfigError: The identity's `identity.toml` doesn't set `one_x.dialect`.
+            UsageError: The exchange or the routing key has white space.
             UnknownReceiver: The client has registered no 1.x key.
             KeyNotPinned: Nobody has pinned a fingerprint for the client.
             PinnedKeyChanged: The broker's key is not the pinned one.
@@ -107,6 +108,7 @@ class V1Peers:
 
         Raises:
             ConfigError: The identity's `identity.toml` doesn't set `one_x.dialect`.
+            UsageError: The exchange or the routing key has white space.
             UnknownReceiver: The client has registered no 1.x key.
             KeyNotPinned: Nobody has pinned a fingerprint for the client.
             PinnedKeyChanged: The broker's key is not the pinned one.
