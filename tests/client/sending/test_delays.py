@@ -52,6 +52,7 @@ def test_the_due_time_comes_from_delay_or_at() -> None:
     at = datetime.fromtimestamp(NOW / 1000 + 60, UTC)
     assert due_ms(NOW, None, at) == NOW + 60_000
     assert due_ms(NOW, None, at.astimezone()) == NOW + 60_000
+    assert due_ms(NOW, None, at + timedelta(microseconds=999)) == NOW + 60_000
     assert due_ms(NOW, None, BEFORE) == 0
     assert due_ms(NOW, None, BEFORE, NOW + 1) == 0
 

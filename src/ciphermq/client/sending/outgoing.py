@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Mapping
-from datetime import datetime, timedelta
+from datetime import UTC, datetime, timedelta
 from typing import Final
 
 from ciphermq._common import arguments, limits
@@ -15,6 +15,7 @@ from ciphermq.errors import UsageError
 from ciphermq.protocol.envelope import MAX_TIME_MS
 from ciphermq.protocol.message import NO_HEADERS, OutgoingMessage, Payload
 
+_EPOCH: Final = datetime.fromtimestamp(0, UTC)
 _MAX_DELAY_MS: Final = limits.MAX_DELAY * 1000
 _SURELY_FITS: Final = limits.MAX_PLAINTEXT // 2
 
@@ -117,11 +118,8 @@ def _days_and_time(milliseconds: int) -> str:
 
 
 def _timestamp(at: object) -> int:
-    at = arguments.moment("at", at)
-    try:
-        return round(at.timestamp() * 1000)
-    except (ValueError, OverflowError, OSError) as error:
-        raise UsageError(f"no message can be delivered at {at}: {error}") from error
+    # Round down, as the clock does. Otherwise "now plus the longest delay" could exceed its limit.
+    return (arguments.moment("at", at) - _EPOCH) // timedelta(milliseconds=1)
 
 
 def _milliseconds(delay: float) -> int:
