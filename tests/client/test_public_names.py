@@ -6,19 +6,18 @@ import subprocess
 import sys
 
 import ciphermq
-import ciphermq.client
+import ciphermq.sync
 
 
 def test_every_public_name_is_there() -> None:
-    for module in (ciphermq, ciphermq.client, ciphermq.sync):
+    for module in (ciphermq, ciphermq.sync):
         for name in module.__all__:
             assert getattr(module, name) is not None
     assert set(ciphermq.__all__) <= set(dir(ciphermq))
 
 
 def test_an_unknown_name_is_an_attribute_error() -> None:
-    for module in (ciphermq, ciphermq.client):
-        assert not hasattr(module, "nonsense")
+    assert not hasattr(ciphermq, "nonsense")
 
 
 def test_importing_ciphermq_imports_nothing_heavy() -> None:
