@@ -21,12 +21,16 @@ import signal
 from celery import chord
 from celery.backends.filesystem import FilesystemBackend
 from celery.exceptions import Reject
-from kombu import Queue
+from kombu import Exchange, Queue
 from ciphermq.kombu import late_acks
 
 late_acks.FOLLOW_UP_PAUSE = 0.05
 app.conf.update(task_acks_late=True, task_reject_on_worker_lost=True, worker_lost_wait=0.1)
-app.conf.task_queues = [Queue("celery"), Queue("few", queue_arguments={"x-delivery-limit": 1})]
+app.conf.task_queues = [
+    Queue("celery"),
+    Queue("few", queue_arguments={"x-delivery-limit": 1}),
+    Queue("later", Exchange("later"), "later"),
+]
 RESULTS = f"file://{os.getcwd()}/results"
 app.backend_cls = f"tasks:Counting+{RESULTS}"
 
@@ -70,7 +74,7 @@ def unstored(name):
 """
 
 NO_QUEUE = {"exchange": "later", "routing_key": "later", "declare": [], "retry": False}
-"""Options with which a send fails until a queue is bound to the exchange."""
+"""Options with which a send fails while no queue is bound to the exchange."""
 
 
 @pytest.fixture
@@ -103,6 +107,12 @@ def test_each_failure_has_its_outcome_with_two_workers(
     def starts() -> Counter[str]:
         return Counter(name for name, _ in shop.runs())
 
+    # Workers refuse a route that they haven't declared. So they declare the binding, and the test
+    # removes it for a while.
+    later = Queue("later", Exchange("later"), "later")
+    with app.connection() as connection:
+        later(connection).unbind_from(later.exchange, "later")
+
     task("dies", "killed").apply_async(queue="few")
     task("rejects", "rejected").apply_async(queue="few")
     (task("job", "chained") | blocked("next-step")).delay()
@@ -117,9 +127,9 @@ def test_each_failure_has_its_outcome_with_two_workers(
     wait_until(lambda: (shop.log("a") + shop.log("b")).count(waiting) >= 2, shop.logs)
     (shop.directory / "repaired").touch()
     with app.connection() as connection:
-        Queue("celery", Exchange("later"), "later")(connection).declare()
+        later(connection).declare()
     wait_until(lambda: {"next-step", "unsent", "body"} <= starts().keys(), shop.logs)
-    wait_until(lambda: broker.queue("celery") == (0, 0), shop.logs)
+    wait_until(lambda: broker.queue("celery") == broker.queue("later") == (0, 0), shop.logs)
 
     found = starts()
     assert found["killed"] == found["rejected"] == 2
