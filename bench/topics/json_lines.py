@@ -53,7 +53,12 @@ def measure(directory: Path, options: argparse.Namespace) -> dict[str, Any]:
         {"caller": name, "per_second": round(statistics.median(each))}
         for name, each in rates.items()
     ]
-    return {"payload_bytes": len(_PAYLOAD), "cores_used": cores, "results": results}
+    return {
+        "measured": "messages a second that a caller stores in an Outbox",
+        "payload_bytes": len(_PAYLOAD),
+        "cores_used": cores,
+        "results": results,
+    }
 
 
 def table(result: dict[str, Any]) -> str:

@@ -50,7 +50,13 @@ def measure(directory: Path, options: argparse.Namespace) -> dict[str, Any]:
         }
         for name, times in rounds.items()
     ]
-    return {"lines": lines, "line_bytes": _LINE_BYTES, "cores_used": cores, "results": results}
+    return {
+        "measured": "lines a second from the sender's file into the receiver's",
+        "lines": lines,
+        "line_bytes": _LINE_BYTES,
+        "cores_used": cores,
+        "results": results,
+    }
 
 
 def table(result: dict[str, Any]) -> str:
@@ -67,13 +73,12 @@ def table(result: dict[str, Any]) -> str:
 
 def _send(site: Path, lines: int, environment: dict[str, str]) -> tuple[float, float]:
     """Return the seconds until the sender has ended, and until the receiver has every line."""
-    site.mkdir()
     port = free_port()
     with ExitStack() as stack:
 
         def start(*words: object) -> CommandProcess:
             name = str(words[0])
-            log = site / f"{name}.out"
+            log = site.with_suffix(f".{name}.out")  # `ca make` refuses a folder that is not empty
             process = CommandProcess(name, list(map(str, words)), log=log, environment=environment)
             stack.callback(process.kill)
             return process
