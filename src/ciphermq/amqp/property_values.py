@@ -2,8 +2,8 @@
 
 `to_encoded` accepts the values that pika, aio-pika and py-amqp use. `from_encoded` can decode every
 valid property list, whichever language has sealed it. pamqp can do neither for whole tables: it
-refuses bytes, shortens names, rounds floats, and fails on text that is not UTF-8. So this module
-uses pamqp only for single values.
+shortens long names, and fails on names that are not UTF-8. So this module uses pamqp only for
+single values.
 """
 
 from __future__ import annotations

@@ -20,7 +20,6 @@ from pamqp.body import ContentBody
 from pamqp.commands import Basic, Connection
 from pamqp.header import ContentHeader
 
-from ciphermq.cluster.engine.messages import foreign_properties
 from ciphermq.cluster.engine.nodes.connections import (
     FAILURES,
     ClusterConnection,
@@ -305,10 +304,3 @@ async def test_a_message_is_delivered_though_its_properties_cannot_be_read() -> 
     wire.socket.data_received(method + header + body)
     await asyncio.sleep(0)
     assert wire.got == [(1, 1, b"body")]
-
-
-def test_headers_that_cannot_be_written_again_are_left_out() -> None:
-    found = Basic.Properties(headers={"good": "text", "bad": b"\xff"})
-    kept = foreign_properties(found, "id")
-    assert "good" in (kept.headers or {})
-    pamqp.frame.marshal(ContentHeader(properties=kept), 1)

@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 import pytest
+from pamqp import decode, encode
 from pamqp.commands import Basic
 
 from ciphermq.cluster.engine import messages
@@ -28,7 +31,12 @@ def nested(depth: int) -> list:
     return value
 
 
-@pytest.mark.parametrize("value", [1e300, nested(2000)], ids=["large double", "deeply nested"])
-def test_a_header_that_cannot_be_written_again_is_left_out(value: object) -> None:
-    found = Basic.Properties(headers={"odd": value, "plain": 1})
-    assert messages.foreign_properties(found, "id").headers == {"plain": 1}
+@pytest.mark.parametrize(
+    "value",
+    [1e300, b"\xff", nested(decode.MAX_NESTING_DEPTH - 2)],
+    ids=["large double", "not UTF-8", "deepest nesting"],
+)
+def test_a_header_that_can_be_read_is_written_again(value: Any) -> None:
+    headers = {"odd": value, "plain": 1}
+    kept = messages.foreign_properties(Basic.Properties(headers=headers), "id")
+    assert decode.field_table(encode.field_table(kept.headers))[1] == headers

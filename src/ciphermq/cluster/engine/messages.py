@@ -6,13 +6,11 @@ so that a person can read it on RabbitMQ's management page.
 
 from __future__ import annotations
 
-import struct
 from collections.abc import Sequence
 from typing import Annotated, Any, Final
 
 import msgspec
 from aiormq.abc import DeliveredMessage
-from pamqp import encode
 from pamqp.commands import Basic
 
 from ciphermq._common.decoding import UNDECODABLE
@@ -239,15 +237,9 @@ def bound_for(found: Basic.Properties) -> list[str]:
 def foreign_properties(found: Basic.Properties, message_id: str) -> Basic.Properties:
     """Return the AMQP properties for republishing a message that is not a CipherMQ batch.
 
-    Properties that would make RabbitMQ reroute, expire or refuse the message are left out. So are
-    headers that the AMQP library can decode but can't encode again: text that isn't UTF-8, and
-    numbers that don't fit a 32-bit float.
+    Properties that would make RabbitMQ reroute, expire or refuse the message are left out.
     """
-    headers = {
-        name: value
-        for name, value in (found.headers or {}).items()
-        if name not in _ROUTES and _can_be_written(name, value)
-    }
+    headers = {name: value for name, value in (found.headers or {}).items() if name not in _ROUTES}
     return Basic.Properties(
         content_type=found.content_type,
         content_encoding=found.content_encoding,
@@ -256,14 +248,6 @@ def foreign_properties(found: Basic.Properties, message_id: str) -> Basic.Proper
         headers=headers,
         message_id=message_id,
     )
-
-
-def _can_be_written(name: str, value: Any) -> bool:
-    try:
-        encode.field_table({name: value})
-    except TypeError, ValueError, OverflowError, RecursionError, struct.error:
-        return False
-    return True
 
 
 def expired_in(found: Basic.Properties) -> str:
