@@ -55,6 +55,7 @@ class MovingServer:
             stage.deployment.config.read_text()
             .replace("# reserve_mb = 128.0", "reserve_mb = 1.0")
             .replace("# drain_seconds = 10.0", "drain_seconds = 2.0")
+            .replace("\nforeign_dead_letters", "\n# foreign_dead_letters")  # unknown to 2.0.0b1
         )
         stage.deployment.config.write_text(self._embedded)
         node = vhost.node
