@@ -12,6 +12,7 @@ import pytest
 from ciphermq import Service
 from ciphermq.client.outbox import polling
 from ciphermq.client.outbox.postgres import postgres_tables
+from ciphermq.client.outbox.postgres.postgres_waking import CHANNEL
 from ciphermq.client.outbox.relay.relay import Relay
 from ciphermq.client.outbox.relay.relay_receipts import ReceiptTracker
 from service.helpers.handler_stacks import Stack
@@ -104,6 +105,11 @@ async def test_another_process_wakes_the_relay(other, database, no_polls, sleepi
         until(lambda: sleepers(database))
         if other == "is on standby":
             await exits.enter_async_context(second.lifespan())
+            # The standby's first writes wake the relay, and can hold the lock when the relay wants
+            # to sleep again. The relay would retry at a timer, but those are switched off here.
+            while not sleepers(database):
+                database.execute(f"SELECT pg_notify({CHANNEL}, '')")
+                await asyncio.sleep(0.1)
         elif other == "follows a lost connection":
             database.execute(f"SELECT pg_terminate_backend({sleepers(database)[0]}, 60000)")
         until(lambda: sleepers(database))
