@@ -33,7 +33,8 @@ def assemble(commit: str, tree: Path) -> None:
     shutil.copytree(TODAY, tree / "src")
     # The shared helpers and fixtures use internal names, which only today's copies follow.
     shutil.copytree(TESTS / "support", tree / "tests/support", dirs_exist_ok=True)
-    shutil.copy(TESTS / "conftest.py", tree / "tests")
+    for fixtures in ("conftest.py", "proxy/conftest.py"):
+        shutil.copy(TESTS / fixtures, tree / "tests" / fixtures)
     for test in (tree / "tests").rglob("*.py"):
         text = test.read_text()
         for old, new in MOVED.items():
