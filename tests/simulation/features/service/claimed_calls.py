@@ -315,7 +315,11 @@ class JobSender(Application):
         job = Job(len(self.message_ids), key)
         senders_key = str(key) if feature.ordered_by == "sender" else None
         with closing(sqlite3.connect(self.file)) as db, db:
-            self.message_ids.append(service.send(db, str(job.number), to=MAILER, key=senders_key))
+            # A poisoned job is rejected, and nobody here redrives or cancels it. By default, it
+            # would block its key for ever, which the feature `rejected-messages` tests.
+            self.message_ids.append(
+                service.send(db, str(job.number), to=MAILER, key=senders_key, on_reject="continue")
+            )
         feature.history.jobs.append(job)
         if self.choices.random() < 0.07:
             feature.poison.add(job.number)
