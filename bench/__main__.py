@@ -34,6 +34,7 @@ from bench.topics import (
     relay,
     requests,
     sealing,
+    sends,
     start,
     steady,
     tables,
@@ -83,6 +84,7 @@ TOPICS: Final = {
     "inline": Topic(inline, "a few seconds", ("rounds",)),
     "journal-modes": Topic(journal_modes, "half a minute"),
     "typed-payloads": Topic(typed_payloads, "a few seconds", ("rounds",)),
+    "sends": Topic(sends, "two minutes", ("messages", "rounds", "uses", "beside")),
     "waiting": Topic(waiting, "some minutes", ("messages",)),
     "backlog": Topic(backlog, "some minutes"),
     "steady": Topic(steady, "nine minutes for each million", ("messages",)),
@@ -176,6 +178,7 @@ def main() -> None:
     everyday.add_options(parser)
     peers.add_options(parser)
     ready_made.add_options(parser)
+    sends.add_options(parser)
     tables.add_options(parser)
     transactions.add_options(parser)
     parser.add_argument("--directory", type=Path, help="where to work: its disk is measured too")

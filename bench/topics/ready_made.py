@@ -27,7 +27,7 @@ _TIMEOUT = 1800.0
 
 
 def add_options(parser: argparse.ArgumentParser) -> None:
-    """Add the option that only this topic reads."""
+    """Add the option that this topic and `sends` read."""
     parser.add_argument("--beside", type=Path, metavar="SRC", help="another release's folder src")
 
 

@@ -297,6 +297,14 @@ def test_the_ready_made_programs_are_timed_beside_another_source(tmp_path: Path)
     assert "| --- |" in report(found)
 
 
+@pytest.mark.soak
+def test_sends_are_timed_beside_another_source(tmp_path: Path) -> None:
+    required_binaries()
+    found = bench("sends", 2, tmp_path, "--beside", str(ROOT / "src"))
+    assert [len(each["cpu_seconds"]) for each in found["results"]] == [2] * 7
+    assert all(min(each["cpu_seconds"]) > 0 for each in found["results"])
+
+
 def test_ciphermq_as_a_peer_reports_every_metric(tmp_path: Path) -> None:
     """Runs one load. The topic `peers` starts a broker and its clients for each of seven."""
     found = sealed_pairs.measure(tmp_path / "broker", Load(100, 50))
@@ -347,6 +355,7 @@ def test_a_missing_broker_is_named_with_its_package(monkeypatch: pytest.MonkeyPa
         (["peers", "--peers", "nats,kafka"], "'kafka'"),
         (["peers", "--sizes", "100,1048577"], "1048576"),
         (["everyday", "--rows", "loop,bulk"], "'bulk'"),
+        (["sends", "--uses", "sqlite,mysql"], "'mysql'"),
         (["everyday", "--seconds", "nan"], "--seconds"),
         (["peers", "--rounds", "0"], "--rounds"),
         (["--json", "peers"], "'peers'"),
