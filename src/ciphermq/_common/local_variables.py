@@ -6,7 +6,7 @@ import sys
 from collections.abc import Callable, Iterator
 from functools import wraps
 from inspect import iscoroutinefunction
-from traceback import walk_tb
+from traceback import clear_frames, walk_tb
 from types import FrameType, FunctionType, TracebackType
 from typing import Any, Final, cast
 
@@ -62,8 +62,7 @@ def remove_from(error: BaseException, *, spared: BaseException | None = None) ->
     """Remove the local variables from the tracebacks of `error`, its causes and its group members.
 
     The exception is changed in place, because not every exception class can be copied.
-    `traceback.clear_frames` is no substitute: it skips frames that are still running, and closes
-    suspended ones.
+    `clear_frames` alone is not enough, because it skips the frames that have not ended.
 
     If the exception `spared` is among the causes, it and its own causes keep their variables.
     """
@@ -77,6 +76,8 @@ def remove_from(error: BaseException, *, spared: BaseException | None = None) ->
         for frame, line in reversed(list(walk_tb(each.__traceback__))):
             number = max(line or 0, 0)  # some instructions have no line
             copy = TracebackType(copy, _empty_frame(frame, number), _FIRST_INSTRUCTION, number)
+        # A library whose rollback has failed may keep the original traceback in a reference cycle.
+        clear_frames(each.__traceback__)
         # Don't assign to `__traceback__`, which fails if the exception is a frozen dataclass.
         BaseException.with_traceback(each, copy)
         waiting += each.__cause__, each.__context__

@@ -44,10 +44,19 @@ async def test_a_calls_variables_are_freed_however_it_ends(
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize(("name", "function"), [("url", "plain"), ("url async", "async")])
+@pytest.mark.parametrize(
+    ("name", "mode", "function"),
+    [
+        ("url", "batch", "plain"),
+        ("url async", "batch", "async"),
+        ("session psycopg", "transaction", "plain"),
+        ("session asyncpg async", "transaction", "async"),
+        ("django", "transaction", "plain"),
+    ],
+)
 @pytest.mark.usefixtures("full_groups")
 async def test_a_calls_variables_are_freed_if_its_rollback_fails(
-    name, function, request, file, monkeypatch
+    name, mode, function, request, file, monkeypatch
 ):
     # A timeout's request to cancel a statement can arrive so late that it hits the rollback.
     script_for = TransactionGuard.script_for
@@ -59,7 +68,7 @@ async def test_a_calls_variables_are_freed_if_its_rollback_fails(
         return script
 
     monkeypatch.setattr(TransactionGuard, "script_for", with_cancelled_rollback)
-    await check_each_ending(name, "batch", function, request, file, monkeypatch)
+    await check_each_ending(name, mode, function, request, file, monkeypatch)
 
 
 async def check_each_ending(name, mode, function, request, file, monkeypatch):
