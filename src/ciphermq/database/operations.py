@@ -82,7 +82,7 @@ class ArraySql(Sql):
 class InsertReturningSeq(Sql):
     """An insert that returns the `seq` of each new row. SQLite before 3.35 has no ``RETURNING``.
 
-    `insert` must add exactly one row or, if it is an `ArraySql`, one for each of its rows.
+    `insert` must add at most one row or, if it is an `ArraySql`, one for each of its rows.
     """
 
     __slots__ = ("insert",)

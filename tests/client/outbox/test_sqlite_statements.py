@@ -98,6 +98,12 @@ def test_an_insert_returns_the_seq_of_each_row(run: Run) -> None:
     assert run(ALL) == [(6,), (8,), (9,)]
 
 
+def test_an_insert_that_adds_no_row_returns_none(run: Run) -> None:
+    run(Sql(INSERT, 7))
+    insert = Sql("INSERT INTO ciphermq_notes (n) SELECT $1::bigint WHERE 1 = 0", 8)
+    assert run(InsertReturningSeq(insert)) == []
+
+
 def test_a_counted_write_returns_a_row_for_each_change(run: Run) -> None:
     run(ArraySql(INSERT_ALL, [(7,), (8,), (9,)]))
     delete = CountedWrite(Sql("DELETE FROM ciphermq_notes WHERE n = ANY ($1::bigint[])", [7, 9]))

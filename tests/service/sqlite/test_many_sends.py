@@ -26,10 +26,26 @@ def test_a_send_stores_its_key_route_and_mark_again_after_a_rollback(broker, fil
         statements = []
         db.set_trace_callback(statements.append)
         service.send(db, "kept", to="carol")
-        assert [each.split()[0] for each in statements] == ["SELECT", "INSERT"]
+        assert [each.split()[0] for each in statements] == ["INSERT"]
     with closing(sqlite3.connect(file)) as db:
         rows = db.execute(_COMPLETE_ROWS, (marks.SERVICE,)).fetchall()
     assert rows == [("carol",), ("bob",), ("bob",), ("carol",)]
+
+
+def test_a_known_route_is_stored_again_although_a_rollback_gave_its_number_away(broker, file):
+    service = Service("alice", database=file, identity=broker.identity("alice"))
+    with service.transaction() as db:
+        service.send(db, "kept", to="dave")
+        db.execute("SAVEPOINT attempt")
+        service.send(db, "undone", to="bob")
+        db.execute("ROLLBACK TO attempt")
+        for to in ("carol", "bob"):
+            service.send(db, "kept", to=to)
+        assert db.execute(_COMPLETE_ROWS, (marks.SERVICE,)).fetchall() == [
+            ("dave",),
+            ("carol",),
+            ("bob",),
+        ]
 
 
 def test_a_send_on_the_applications_connection_creates_missing_tables_again(broker, file):

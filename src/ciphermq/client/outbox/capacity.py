@@ -74,6 +74,11 @@ class OutboxCapacity:
         not by its number, because SQLite reuses a number after a rollback or a restore.
         """
 
+    def has_allowance(self, route: Route, now_ms: int, *, keyed: bool) -> bool:
+        """Return whether the route's cached count allows a message, so that it needs no `check`."""
+        known = self._usable_count(_names(route, keyed), now_ms)
+        return known is not None and not (known.refusal or known.refusal_if_pending)
+
     def check(
         self, number: int, route: Route, most: int, now_ms: int, key: bytes | None = None
     ) -> Operation[None]:
@@ -84,12 +89,8 @@ class OutboxCapacity:
         still accepted, so that a stuck key doesn't block other keys either.
         """
         keyed = key is not None
-        known = self._counts.get(names := _names(route, keyed))
-        if (
-            known is None
-            or not 0 <= now_ms - known.at_ms < known.lasts_ms
-            or not (known.refusal or known.allowed > 0)
-        ):
+        names = _names(route, keyed)
+        if (known := self._usable_count(names, now_ms)) is None:
             if len(self._counts) >= _MOST_ROUTES:
                 self._counts = {}
             count = _count_keyed if keyed else _count
@@ -105,6 +106,13 @@ class OutboxCapacity:
         """Subtract newly added messages from the route's cached allowance."""
         if (known := self._counts.get(_names(route, keyed))) is not None:
             known.allowed -= messages
+
+    def _usable_count(self, names: object, now_ms: int) -> _RouteCount | None:
+        """Return a route's cached count, or None if the messages must be counted again."""
+        known = self._counts.get(names)
+        if known is None or not 0 <= now_ms - known.at_ms < known.lasts_ms:
+            return None
+        return known if known.refusal or known.allowed > 0 else None
 
 
 def _names(route: Route, keyed: bool) -> object:

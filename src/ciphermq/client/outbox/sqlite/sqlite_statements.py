@@ -65,7 +65,8 @@ def _execute(store: SqliteStore, statement: Sql) -> Rows:
             return []
         case InsertReturningSeq():
             # SQLite reports only the last new row of a statement, so each row gets its own.
-            return [(store.run(*insert).lastrowid,) for insert in _bind(statement.insert, 1)]
+            cursors = [store.run(*insert) for insert in _bind(statement.insert, 1)]
+            return [(cursor.lastrowid,) for cursor in cursors if cursor.rowcount]
         case CountedWrite():
             writes = _bind(statement.write, _ROWS_TOGETHER)
             return [(1,)] * sum(store.run(*write).rowcount for write in writes)
