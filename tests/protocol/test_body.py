@@ -120,6 +120,15 @@ def test_of_payloads_gives_the_same_bytes_as_the_general_encoder() -> None:
     assert [found.properties(index) for index in range(3)] == [NO_PROPERTIES] * 3
 
 
+@given(messages)
+def test_of_one_gives_the_same_bytes_as_the_general_encoder(message: OutgoingMessage) -> None:
+    expected = Body.of([message])
+    one = Body.of_one(message, len(expected.data))
+    assert (one.count, one.data) == (1, expected.data)
+    with pytest.raises(BatchTooLarge):
+        Body.of_one(message, len(expected.data) - 1)
+
+
 def test_a_kept_body_is_taken_back_and_nothing_else() -> None:
     kept = Body.of_payloads([b"one", b"two"], 0)
     assert Body(kept.data).count == 2
@@ -183,6 +192,8 @@ def test_headers_are_bounded() -> None:
 def test_an_invalid_sent_time_is_refused(sent_ms: int) -> None:
     with pytest.raises(UsageError, match="sent time"):
         Body.of([OutgoingMessage(b"", sent_ms=sent_ms)])
+    with pytest.raises(UsageError, match="sent time"):
+        Body.of_one(OutgoingMessage(b"", sent_ms=sent_ms), limits.MAX_PLAINTEXT)
 
 
 @pytest.mark.parametrize(

@@ -77,6 +77,8 @@ _NUMBERS: Final = re.compile(r"[0-9a-f]{16}\.[0-9]{1,49}(,[0-9a-f]{16}\.[0-9]{1,
 _NO_NUMBERS: Final[Mapping[str, int]] = MappingProxyType({})
 
 _HEAD: Final = struct.Struct(">BH")
+_ONE: Final = struct.Struct(">BHQII")
+"""The head and the columns of a batch with one message."""
 _U16: Final = struct.Struct(">H")
 _NO_HEADERS: Final = bytes(4)
 """The start of encoded properties that have an empty content type and a header count of 0."""
@@ -119,6 +121,23 @@ class Body:
             )
             sent.append(message.sent_ms)
         return cls._pack(payloads, properties, sent, layout)
+
+    @classmethod
+    def of_one(cls, message: OutgoingMessage, most: int) -> Body:
+        """Do what `of` does for one message, without building columns.
+
+        Raises `BatchTooLarge` if the plaintext would have more than `most` bytes.
+        """
+        payload, sent_ms = message.payload, message.sent_ms
+        properties = encode_properties(message.content_type, message.headers)
+        if _ONE.size + len(properties) + len(payload) > most or not 0 <= sent_ms <= MAX_TIME_MS:
+            encoded_size(message, most)
+            return cls.of([message])  # One of these two calls raises the error.
+        body = cls.__new__(cls)
+        body.count = 1
+        head = _ONE.pack(LAYOUT, 1, sent_ms, len(properties), len(payload))
+        body.data = b"".join((head, properties, payload))
+        return body
 
     @classmethod
     def of_payloads(cls, payloads: Sequence[bytes], sent_ms: int) -> Body:

@@ -126,7 +126,7 @@ def db_first[F: Callable[..., object]](method: F) -> F:
     def call(self: object, *args: Any, **kwargs: Any) -> object:
         lacks_one = len(args) == 1 and second not in kwargs
         if lacks_one or (
-            len(args) == 2 and is_of_database(args[1]) and not is_of_database(args[0])
+            len(args) == 2 and not is_of_database(args[0]) and is_of_database(args[1])
         ):
             raise UsageError(
                 f"write `service.{name}(db, {others})`, with the handler's `db` or that of "

@@ -117,7 +117,7 @@ def _watch_dropped_coroutines() -> None:
 
 def is_of_database(value: object) -> bool:
     """Return whether `value` belongs to a database library, like a connection or a cursor."""
-    return isinstance(value, sqlite3.Connection | sqlite3.Cursor) or bool(failures.library(value))
+    return isinstance(value, (sqlite3.Connection, sqlite3.Cursor)) or bool(failures.library(value))
 
 
 def _block_of(value: Any) -> _AsyncWork | None:

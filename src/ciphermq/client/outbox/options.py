@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from datetime import datetime
+from functools import lru_cache
 from typing import Final, NamedTuple
 
 from ciphermq._common import arguments, limits
@@ -16,7 +17,7 @@ from ciphermq.client.sending.outgoing import due_ms, expiry_ms
 from ciphermq.client.sending.sealing import Route
 from ciphermq.errors import UsageError
 from ciphermq.protocol import ids
-from ciphermq.protocol.body import Body, encoded_size
+from ciphermq.protocol.body import Body
 from ciphermq.protocol.message import OutgoingMessage
 
 LARGEST_ROW: Final = limits.COMMON_PLAINTEXT
@@ -24,11 +25,13 @@ LARGEST_ROW: Final = limits.COMMON_PLAINTEXT
 larger message could be refused later, and would then hold up the messages behind it.
 """
 
+_TEXT_OR_NONE: Final = frozenset((str, type(None)))
+
 
 class Addition(NamedTuple):
     """The validated form of `SendOptions`."""
 
-    routes: list[Route]
+    routes: Sequence[Route]
     expires_ms: int
     due_ms: int
     receipts: Receipts | None
@@ -59,7 +62,10 @@ class SendOptions(NamedTuple):
     def checked(self, policy: Receipts | None, now_ms: int) -> Addition:
         """Validate the options for an Outbox whose receipt settings are `policy`."""
         asked = policy if self.receipts else None
-        routes = self._routes(receipts=bool(asked))
+        names = self.to, self.queue, self.exchange, self.routing_key, self.topic
+        # A value of another type may be unhashable, or an iterator that can be read only once.
+        is_plain = _TEXT_OR_NONE.issuperset(map(type, names))
+        routes = (_cached_routes if is_plain else _routes)(*names, bool(asked))
         key = None
         if self.key is not None:
             expires = self.ttl is not None
@@ -77,43 +83,52 @@ class SendOptions(NamedTuple):
         may_be_watched = self.receipts and not (asked or self.exchange)
         return Addition(routes, expires_ms, due, asked, key, holds_key, may_be_watched)
 
-    def _routes(self, *, receipts: bool) -> list[Route]:
-        """Return the routes (destinations) of the messages. A row is stored for each route."""
-        if self.topic is not None:
-            return self._topic_routes(receipts=receipts)
-        route = Route.of(
-            self.to, queue=self.queue, exchange=self.exchange, routing_key=self.routing_key
-        )
-        # With receipts, each receiver's inbox queue gets its own row, so that a receiver that is
-        # offline doesn't affect the others.
-        apart = receipts and not (route.exchange or route.routing_key)
-        return [Route(name) for name in route.to] if apart and len(route.to) > 1 else [route]
 
-    def _topic_routes(self, *, receipts: bool) -> list[Route]:
-        topic = ids.check_topic(arguments.name("topic", self.topic))
-        if self.queue is not None or self.exchange or self.routing_key:
+def _routes(
+    to: str | Iterable[str],
+    queue: str | None,
+    exchange: str,
+    routing_key: str,
+    topic: str | None,
+    receipts: bool,
+) -> Sequence[Route]:
+    """Return the routes (destinations) of the messages. A row is stored for each route."""
+    if topic is not None:
+        topic = ids.check_topic(arguments.name("topic", topic))
+        if queue is not None or exchange or routing_key:
             raise UsageError(
                 "a `topic` names a queue for each subscriber: leave out `queue`, `exchange` and "
                 "`routing_key`"
             )
         if not receipts:
             raise UsageError("a `topic` needs receipts: leave out `receipts=False`")
-        subscribers = dict.fromkeys(arguments.names("to", self.to))
-        if len(subscribers) > limits.MAX_RECEIVERS:
+        return _topic_routes(to, topic)
+    route = Route.of(to, queue=queue, exchange=exchange, routing_key=routing_key)
+    # With receipts, each receiver's inbox queue gets its own row, so that a receiver that is
+    # offline doesn't affect the others.
+    apart = receipts and not (route.exchange or route.routing_key)
+    return [Route(name) for name in route.to] if apart and len(route.to) > 1 else [route]
+
+
+_cached_routes: Final = lru_cache(maxsize=256)(_routes)
+
+
+def _topic_routes(to: str | Iterable[str], topic: str) -> list[Route]:
+    subscribers = dict.fromkeys(arguments.names("to", to))
+    if len(subscribers) > limits.MAX_RECEIVERS:
+        raise UsageError(
+            f"`to` has {len(subscribers)} subscribers, and one call takes at most "
+            f"{limits.MAX_RECEIVERS}: send to the others with further calls"
+        )
+    for name in subscribers:
+        if ids.group_owner(name) is not None:
             raise UsageError(
-                f"`to` has {len(subscribers)} subscribers, and one call takes at most "
-                f"{limits.MAX_RECEIVERS}: send to the others with further calls"
+                f"the group {name!r} has only one queue, so it can't subscribe to a `topic`: "
+                "name each service in `to`, or send to the group without `topic`"
             )
-        for name in subscribers:
-            if ids.group_owner(name) is not None:
-                raise UsageError(
-                    f"the group {name!r} has only one queue, so it can't subscribe to a `topic`: "
-                    "name each service in `to`, or send to the group without `topic`"
-                )
-        return [Route(name, "", ids.topic_queue(name, topic)) for name in subscribers]
+    return [Route(name, "", ids.topic_queue(name, topic)) for name in subscribers]
 
 
 def single_body(message: OutgoingMessage) -> Body:
     """Return the unencrypted content of a row with one message, or raise `BatchTooLarge`."""
-    encoded_size(message, LARGEST_ROW)
-    return Body.of([message])
+    return Body.of_one(message, LARGEST_ROW)

@@ -65,7 +65,8 @@ class RowClaims(NamedTuple):
         """Encode the columns as associated data for AES-GCM."""
         parts = [_ROW_LABEL, _FIELDS.pack(*self[:5])]
         for name in (",".join(self.receivers), self.exchange, self.routing_key):
-            parts += len(name.encode()).to_bytes(2, "big"), name.encode()
+            encoded = name.encode()
+            parts += len(encoded).to_bytes(2, "big"), encoded
         return b"".join(parts)
 
 
