@@ -187,27 +187,60 @@ def test_a_views_cached_commit_is_refused_on_an_orms_connection(file, broker):
     engine.dispose()
 
 
-def test_a_large_payload_is_not_traced_but_later_statements_are(file, broker, monkeypatch):
+def test_a_send_is_not_traced_but_later_statements_are(file, broker, monkeypatch):
     service = Service("billing", database=file, identity=broker.identity("billing"))
     with service.transaction() as db:
         run_each(db, "CREATE TABLE invoices (id)", "CREATE TABLE strict (x NOT NULL)")
-    lengths = []
+    traced = []
     trace = SqliteGuard.trace
 
     def note(self, statement):
-        lengths.append(len(statement))
+        traced.append(statement)
         trace(self, statement)
 
     monkeypatch.setattr(SqliteGuard, "trace", note)
     with pytest.raises(UsageError, match="roll the whole"), service.transaction() as db:
-        service.send(db, LARGE, to="billing")
+        service.send(db, b"small", to="billing")
         run_each(db, INSERT, ROLLS_BACK, INSERT)
         with pytest.raises(UsageError):
             service.send(db, LARGE, to="billing")
-    assert max(lengths) < len(LARGE)
+    assert INSERT in traced
+    assert not [each for each in traced if "ciphermq_outbox_waiting" in each]
     assert invoices(service) == []
     with closing(sqlite3.connect(file)) as db:
         assert db.execute("SELECT * FROM ciphermq_outbox_waiting").fetchall() == []
+
+
+def test_tracing_goes_on_once_sqlite_has_rolled_back(file):
+    """A cached ``SAVEPOINT`` may begin a new transaction, in which a send must be stopped too."""
+    with guarded_calls(file) as (db, call):
+        db.execute("CREATE TABLE strict (x NOT NULL)")
+        with pytest.raises(UsageError, match="roll the whole"), call() as guard:
+            run_each(db, "SAVEPOINT mine")
+            assert guard.may_stop_tracing
+            run_each(db, ROLLS_BACK, "SAVEPOINT mine")
+            assert not guard.may_stop_tracing
+
+
+def test_a_send_leaves_the_applications_trace_callback_in_place(file, broker):
+    service = Service("billing", database=file, identity=broker.identity("billing"))
+    traced = []
+    with service.transaction() as db:
+        db.set_trace_callback(traced.append)
+        service.send(db, LARGE, to="billing")
+        db.execute("SELECT 1")
+        assert traced[-1] == "SELECT 1"
+
+
+def test_sends_make_a_handler_compile_no_statement_again(handler, monkeypatch):
+    def send(db):
+        handler.service.send(db, Order(2), to="billing")
+
+    install = Mock()
+    handler.call(send)
+    monkeypatch.setattr(StandingAuthoriser, "_install", install)
+    handler.call(send)
+    install.assert_not_called()
 
 
 def test_only_a_services_new_file_gets_smaller_pages(tmp_path):

@@ -10,7 +10,7 @@ import os
 import re
 import sqlite3
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from pathlib import Path
 from typing import Any, Final
 
@@ -188,8 +188,7 @@ class SqliteStore:
                 f"{self._name}, which must write in the same transaction"
             ) from None
 
-    @contextmanager
-    def joined(self) -> Iterator[sqlite3.Connection]:
+    def joined(self) -> AbstractContextManager[sqlite3.Connection]:
         """Write in the connection's open transaction, or in a new one if none is open.
 
         If no transaction is open and the application's connection is in autocommit mode, this
@@ -199,17 +198,15 @@ class SqliteStore:
         if self._in_transaction():
             if not self._has_write_lock:
                 self._take_write_lock()
-            yield self._connection
-        elif not self._owned and _autocommits_writes(self.connection):
+            return nullcontext(self._connection)
+        if not self._owned and _autocommits_writes(self.connection):
             raise UsageError(
                 f"no transaction is open in {self.place}, and its connection begins none by "
                 "itself (isolation_level=None or autocommit=True), not even for `with "
                 "connection:`, so the changes would not be one transaction: write inside `with "
                 f"{self._name}.transaction():`, or open the connection without that argument"
             )
-        else:
-            with self.transaction() as connection:
-                yield connection
+        return self.transaction()
 
     def _take_write_lock(self) -> None:
         """Take the write lock in the application's transaction, with a write that changes nothing.

@@ -42,7 +42,8 @@ class StandingAuthoriser:
         # proxy passes each call to the real connection, so we replace that connection's methods.
         self._db = db = failures.unwrapped(db)
         self._set_authorizer = db.set_authorizer
-        self._set_trace_callback = db.set_trace_callback
+        self.set_trace_callback = db.set_trace_callback
+        """Sets the guard's trace callback, for which no statement must be compiled again."""
         self._guard: Authoriser | None = None
         self._is_replaced = True
         """Whether the connection has another authoriser than this one, or none."""
@@ -54,17 +55,15 @@ class StandingAuthoriser:
             set_trace_callback=self._replace_trace,
         )
 
-    def begin(self, authorise: Authoriser, trace: Callable[[str], object]) -> None:
-        """Pass the connection's statements to a guard's two callbacks, until `end` is called."""
+    def begin(self, authorise: Authoriser) -> None:
+        """Pass the connection's statements to a guard's authoriser, until `end` is called."""
         if self._is_replaced or self._may_have_cached_control:
             self._install()
         self._guard = authorise
-        self._set_trace_callback(trace)
 
     def end(self) -> None:
-        """Allow all statements again, and remove any callbacks that the handler has set."""
+        """Allow all statements again, and remove any authoriser that the handler has set."""
         self._guard = None
-        self._set_trace_callback(None)
         if self._is_replaced:
             self._install()
 
@@ -92,6 +91,6 @@ class StandingAuthoriser:
         self._set_authorizer(authorizer_callback)
 
     def _replace_trace(self, trace_callback: Any) -> None:
-        self._set_trace_callback(trace_callback)
+        self.set_trace_callback(trace_callback)
         if not self._is_replaced:
             self._install()
