@@ -117,7 +117,7 @@ def test_columns_change_no_outcome(wrap, odd, is_sent, monkeypatch):
     outcomes = list(map(outcome, values))
     if is_sent is not None:
         assert [isinstance(each, tuple) for each in outcomes] == [is_sent] * len(values)
-    monkeypatch.setattr(columns, "is_ordinary", lambda *_, **__: False)
+    monkeypatch.setattr(columns, "fits", lambda *_: False)
     monkeypatch.setattr(columns, "are_same", lambda *_: False)
     assert outcomes == list(map(outcome, values))
 
@@ -155,7 +155,7 @@ def test_different_values_are_never_the_same(one, other):
 def test_ordinary_values_take_the_shortcut():
     assert columns.are_same([Row(), Row(at="a")], [Row(), Row(at="a")])
     assert columns.is_ordinary(Report([Row()]))
-    assert columns.is_ordinary([{"a": (0.5, None, Colour.RED)}], with_records=False)
+    assert columns.is_ordinary([{"a": (0.5, None, Colour.RED)}])
 
 
 def test_a_value_that_contains_itself_is_refused():

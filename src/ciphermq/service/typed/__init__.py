@@ -11,6 +11,7 @@ into a value.
   Without a tag, exactly one class must fit.
 - `comparing`: what counts as the same value.
 - `columns`: a large value is examined column by column first, which is only a shortcut.
+- `lossless`: a value that exactly fits classes without hooks needn't be read back.
 - `loose_fields`: a value that doesn't fit its annotation is sent if all of its data arrives.
 - `misfits`: an error quotes only names from the application's code, never the payload.
 - `documents`: splits JSON into parts without changing their text.

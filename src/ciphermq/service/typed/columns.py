@@ -10,12 +10,12 @@ caller then visits each value.
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from enum import Enum
-from functools import lru_cache
+from functools import lru_cache, partial
 from itertools import chain, compress, islice, repeat
 from operator import attrgetter, eq, is_
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from ciphermq.service.typed import records
 from ciphermq.service.typed.shapes import SCALARS, class_shape
@@ -23,8 +23,12 @@ from ciphermq.service.typed.shapes import SCALARS, class_shape
 MANY: Final = 16
 """The fewest items for which columns are quicker than a visit to each item."""
 
-_COLLECTIONS: Final = frozenset({list, tuple, set, frozenset})
-_CONTAINERS: Final = _COLLECTIONS | {dict}
+CONTAINERS: Final = frozenset({list, tuple, set, frozenset, dict})
+
+_MOST_LEVELS: Final = 64
+"""The deepest nesting that `fits` accepts. The libraries that read JSON have their own limits, of
+which the lowest is pydantic's 200 levels.
+"""
 
 _MOST_VALUES: Final = 2_000_000
 _COLUMN_COST: Final = 20
@@ -33,31 +37,72 @@ can hold, and count each column as this many further values.
 """
 
 
+type Layout = Callable[[type], Rule | None]
+"""Returns the rule for a column's values of one class, or None if the class isn't allowed there."""
+
+type Inner = Callable[[list[Any]], Iterable[Any]]
+"""Returns one of the columns directly inside a column."""
+
+
+class Rule(NamedTuple):
+    """What a column whose values all have one class must satisfy."""
+
+    checks: tuple[Callable[[list[Any]], bool], ...] = ()
+    parts: tuple[tuple[Inner, Layout], ...] = ()
+
+
 class _GiveUp(Exception):
     """The value has an uncommon class, or too many parts."""
 
 
-def is_ordinary(value: object, *, with_records: bool = True) -> bool:
-    """Return True if `value` has only common classes, none of pydantic, and no NaN or infinity.
-
-    The keys of dicts are not examined. Without `with_records`, no class may have fields.
-    """
-    is_unwanted = records.is_pydantic if with_records else records.is_record
+def fits(value: object, layout: Layout) -> bool:
+    """Return True if `value` and all columns inside it satisfy their rules."""
     budget = _Budget()
-    waiting = [[value]]
+    waiting = [([value], layout, 0)]
     try:
         while waiting:
-            column = waiting.pop()
+            column, layout, level = waiting.pop()
             classes = set(map(type, column))
-            if float in classes and not all(map(math.isfinite, _of_class(float, column, classes))):
-                return False
-            for cls in classes - SCALARS:
-                if cls not in _CONTAINERS and is_unwanted(cls):
+            for cls in classes:
+                if (rule := layout(cls)) is None or level > _MOST_LEVELS:
                     return False
-                waiting += map(budget.take, _inner_columns(cls, _of_class(cls, column, classes)))
-    except _GiveUp, AttributeError:  # a field with `init=False` may be unset
+                checks, parts = rule
+                if checks or parts:
+                    values = _of_class(cls, column, classes)
+                    for check in checks:
+                        if not check(values):
+                            return False
+                    for inner, inner_layout in parts:
+                        waiting.append((budget.take(inner(values)), inner_layout, level + 1))
+    except Exception:  # noqa: BLE001 - an unset field, or a check, may raise
         return False
     return True
+
+
+def is_ordinary(value: object) -> bool:
+    """Return True if `value` has only common classes, none of pydantic, and no NaN or infinity."""
+    return fits(value, _ordinary)
+
+
+@lru_cache(maxsize=1024)
+def _ordinary(cls: type) -> Rule | None:
+    return None if records.is_pydantic(cls) else common_rule(cls, _ordinary)
+
+
+def common_rule(cls: type, layout: Layout) -> Rule | None:
+    """Return the rule that floats are finite, and that the values inside a container or a record
+    fit `layout`. The keys of dicts are not examined. Return None for an uncommon class.
+    """
+    if cls in SCALARS:
+        return Rule((are_finite,) if cls is float else ())
+    if (inner := inner_columns(cls)) is None:
+        return None
+    return Rule(parts=tuple((each, layout) for each in inner))
+
+
+def are_finite(numbers: list[float]) -> bool:
+    """Return True if the numbers have a finite sum, which rules out NaN and infinity."""
+    return math.isfinite(sum(numbers, 0.0))
 
 
 def are_same(sent: Iterable[Any], got: Iterable[Any]) -> bool:
@@ -104,32 +149,31 @@ def _compare_directly(cls: Any, one: list[Any], other: list[Any]) -> bool | None
 
 def _compared(cls: type, column: list[Any]) -> Iterator[Iterable[Any]]:
     """Yield all columns inside `column`, including the containers' lengths and the dicts' keys."""
-    if cls in _CONTAINERS:
+    if (inner := inner_columns(cls)) is None:
+        raise _GiveUp
+    if cls in CONTAINERS:
         yield map(len, column)
     if cls is dict:
         yield chain.from_iterable(column)
-    yield from _inner_columns(cls, column)
-
-
-def _inner_columns(cls: Any, column: list[Any]) -> list[Iterable[Any]]:
-    """Return the columns directly inside `column`, whose values all have the class `cls`."""
-    if cls in _COLLECTIONS:
-        return [chain.from_iterable(column)]
-    if cls is dict:
-        return [chain.from_iterable(map(dict.values, column))]
-    if (getters := _field_getters(cls)) is None:
-        raise _GiveUp
-    return [map(get, column) for get in getters]
+    yield from (each(column) for each in inner)
 
 
 @lru_cache(maxsize=1024)
-def _field_getters(cls: Any) -> list[attrgetter[Any]] | None:
-    """Return a function for each field of the class, or None for an uncommon class."""
+def inner_columns(cls: Any) -> list[Inner] | None:
+    """Return a function for a container's items, or one for each of a record's fields. Return None
+    for an uncommon class.
+    """
+    if cls is dict:
+        return [lambda column: chain.from_iterable(map(dict.values, column))]
+    if cls in CONTAINERS:
+        return [chain.from_iterable]
     names = getattr(cls, "_fields", ()) if issubclass(cls, tuple) else records.field_names(cls)
     if issubclass(cls, Enum):
         is_plain = not names and all(type(each.value) in (int, str) for each in cls)
         return [] if is_plain else None
-    return [attrgetter(name) for name in names] if names and records.is_record(cls) else None
+    if not names or not records.is_record(cls):
+        return None
+    return [partial(map, attrgetter(name)) for name in names]
 
 
 def _of_class(cls: type, column: list[Any], classes: set[type]) -> list[Any]:

@@ -2,7 +2,8 @@
 
 To check a value, this module reads its JSON back as a handler would, and compares the result with
 the original. A list or a dict has no annotation to go by, so each object in it is checked against
-the object's own class.
+the object's own class. These checks are skipped if the module `lossless` can tell that they would
+find nothing.
 
 A value that its own class can't read, such as None for `str`, is sent. A handler that takes a dict
 gets all of it, and a handler that names the class rejects it, so nothing changes unnoticed.
@@ -26,14 +27,14 @@ import msgspec
 
 from ciphermq.errors import UsageError
 from ciphermq.protocol.message import Payload
-from ciphermq.service.typed import columns, pydantic_parts, records
+from ciphermq.service.typed import columns, lossless, pydantic_parts, records
 from ciphermq.service.typed.comparing import difference
 from ciphermq.service.typed.loose_fields import LooseComparison
 from ciphermq.service.typed.misfits import Ambiguous, Misfit
 from ciphermq.service.typed.reading import part_reader, reader_for, reads_laxly
 from ciphermq.service.typed.shapes import SCALARS, Kind, TypeShape, class_shape
 from ciphermq.service.typed.unions import TAG_REMEDY
-from ciphermq.service.typed.writing import Unwritable, parts_of, write, write_ordinary, write_part
+from ciphermq.service.typed.writing import Unwritable, parts_of, write, write_lossless, write_part
 
 _JSON: Final = "application/json"
 _MASK: Final = b'"**********"'
@@ -59,8 +60,8 @@ def encode(value: object) -> tuple[Payload, str | None]:
         return value, None
     name = type(value).__name__
     try:
-        if type(value) in (dict, list) and columns.is_ordinary(value, with_records=False):
-            return write_ordinary(value), _JSON  # the checks below would find nothing
+        if lossless.is_lossless(value):
+            return write_lossless(value), _JSON
         data = write(value)
         _check_replacements(value, data)
         _check_read_back(value, data)

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from functools import cache, partial
+from types import GenericAlias
 from typing import TYPE_CHECKING, Annotated, Any, Final
 
 from ciphermq.service.typed import enum_literals, records
@@ -96,6 +97,32 @@ def checker(metadata: tuple[Any, ...]) -> Callable[[Any], Any] | None:
     if any(hasattr(each, "__get_pydantic_core_schema__") for each in items if each not in checks):
         return None
     return adapter_for(Annotated[Any, *checks] if checks else Any).validate_python
+
+
+def column_check(shape: TypeShape) -> Callable[[list[Any]], bool] | None:
+    """Return a function that says whether the constraints in the shape's `Annotated` metadata leave
+    a list of values as it is, or None if there are no constraints. The function raises for a value
+    that breaks a constraint.
+    """
+    if not any(map(_unpacked, shape.metadata)):
+        return None
+    validate = adapter_for(GenericAlias(list, _without_field_options(shape))).validate_python
+    return lambda values: validate(values) == values
+
+
+def is_constraint(item: object) -> bool:
+    """Return whether an item of `Annotated` metadata consists only of constraints, such as `gt=0`,
+    and has no validator, predicate or serialiser.
+    """
+    import annotated_types
+
+    kinds = (annotated_types.BaseMetadata, annotated_types.GroupedMetadata)
+    return not _discriminators((item,)) and all(
+        isinstance(each, kinds)
+        and type(each).__module__.startswith(("pydantic.", "annotated_types"))
+        and not (hasattr(each, "__get_pydantic_core_schema__") or hasattr(each, "func"))
+        for each in _unpacked(item)
+    )
 
 
 def is_text(shape: TypeShape) -> bool:

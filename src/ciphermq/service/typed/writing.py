@@ -9,6 +9,7 @@ import copy
 import sys
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
+from functools import partial
 from typing import Any, Final
 
 import msgspec
@@ -29,13 +30,16 @@ def write(value: Any) -> bytes:
         return _with_computed_fields(value, _by_pydantic(value))
     # Searching a large value for pydantic's dataclasses takes far longer than writing it.
     if "pydantic.dataclasses" not in sys.modules or columns.is_ordinary(value):
-        return write_ordinary(value)
+        return _ENCODER.encode(value)
     return write_part(value)
 
 
-def write_ordinary(value: Any) -> bytes:
-    """Return the JSON of a value that is known to contain no dataclass of pydantic."""
-    return _ENCODER.encode(value)
+def write_lossless(value: Any) -> bytes:
+    """Return the same JSON as `write`, for a value that the module `lossless` has accepted.
+
+    Such a value has no dataclass of pydantic to search for, and no computed field to add.
+    """
+    return _LOSSLESS_ENCODER.encode(value)
 
 
 def write_part(value: Any) -> bytes:
@@ -62,15 +66,16 @@ class Unwritable(TypeError):
     """A value's class can't be written as JSON. The error's text is the class's name."""
 
 
-def _write_model(value: Any) -> msgspec.Raw | str:
+def _write_model(write_json: Callable[[Any], bytes], value: Any) -> msgspec.Raw | str:
     if isinstance(value, str):  # a subclass, such as Django's `SafeString`
         return str.__str__(value)
     if not records.is_pydantic(type(value)):
         raise Unwritable(type(value).__name__)
-    return msgspec.Raw(write(value))
+    return msgspec.Raw(write_json(value))
 
 
-_ENCODER: Final = msgspec.json.Encoder(enc_hook=_write_model)
+_ENCODER: Final = msgspec.json.Encoder(enc_hook=partial(_write_model, write))
+_LOSSLESS_ENCODER: Final = msgspec.json.Encoder(enc_hook=partial(_write_model, _by_pydantic))
 
 
 def _prepared(value: Any) -> Any:
