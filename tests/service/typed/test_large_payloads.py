@@ -164,3 +164,15 @@ def test_a_value_that_contains_itself_is_refused():
         row.anything = report
     with pytest.raises(UsageError, match="can't be sent as JSON"):
         encoding.encode(report)
+
+
+def test_deeply_nested_lists_are_sent():
+    value = []
+    for _ in range(600):
+        value = [value]
+    assert encoding.encode(value)[0] == b"[" * 601 + b"]" * 601
+
+
+def test_a_small_value_that_is_read_back_is_not_examined_by_columns(monkeypatch):
+    monkeypatch.delattr(columns, "is_ordinary")
+    assert encoding.encode(Doubling(0))[0] == b'{"number":0}'

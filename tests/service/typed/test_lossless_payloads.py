@@ -173,8 +173,16 @@ class Excluded(BaseModel):
     number: int = Field(exclude=True)
 
 
+@pydantic.dataclasses.dataclass
+class LikeModel:
+    number: int = 1
+
+    def model_dump(self):
+        return vars(self)
+
+
 WITH_OWN_CODE = [
-    *(cls() for cls in (Doubling, Shadowing, Computing, Unread, Seeded)),
+    *(cls() for cls in (Doubling, Shadowing, Computing, Unread, Seeded, LikeModel)),
     *(cls(number=1) for cls in (Validated, Serialised, Totalled, Initialised, OneWay, Excluded)),
     Lowered.model_construct(name="A"),
 ]

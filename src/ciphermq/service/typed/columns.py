@@ -11,11 +11,12 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterable, Iterator
+from dataclasses import dataclass
 from enum import Enum
 from functools import lru_cache, partial
 from itertools import chain, compress, islice, repeat
 from operator import attrgetter, eq, is_
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
 from ciphermq.service.typed import records
 from ciphermq.service.typed.shapes import SCALARS, class_shape
@@ -26,8 +27,8 @@ MANY: Final = 16
 CONTAINERS: Final = frozenset({list, tuple, set, frozenset, dict})
 
 _MOST_LEVELS: Final = 64
-"""The deepest nesting that `fits` accepts. The libraries that read JSON have their own limits, of
-which the lowest is pydantic's 200 levels.
+"""The deepest nesting that `fits` accepts in a record. The libraries that read a record have their
+own limits, of which the lowest is pydantic's 200 levels.
 """
 
 _MOST_VALUES: Final = 2_000_000
@@ -44,11 +45,14 @@ type Inner = Callable[[list[Any]], Iterable[Any]]
 """Returns one of the columns directly inside a column."""
 
 
-class Rule(NamedTuple):
+@dataclass(frozen=True, slots=True)
+class Rule:
     """What a column whose values all have one class must satisfy."""
 
     checks: tuple[Callable[[list[Any]], bool], ...] = ()
     parts: tuple[tuple[Inner, Layout], ...] = ()
+    levels: int = 0
+    """How much the step to the `parts` counts towards `_MOST_LEVELS`."""
 
 
 class _GiveUp(Exception):
@@ -64,16 +68,18 @@ def fits(value: object, layout: Layout) -> bool:
             column, layout, level = waiting.pop()
             classes = set(map(type, column))
             for cls in classes:
-                if (rule := layout(cls)) is None or level > _MOST_LEVELS:
+                if (rule := layout(cls)) is None:
                     return False
-                checks, parts = rule
-                if checks or parts:
-                    values = _of_class(cls, column, classes)
-                    for check in checks:
-                        if not check(values):
-                            return False
-                    for inner, inner_layout in parts:
-                        waiting.append((budget.take(inner(values)), inner_layout, level + 1))
+                if not (rule.checks or rule.parts):
+                    continue
+                values = _of_class(cls, column, classes)
+                for check in rule.checks:
+                    if not check(values):
+                        return False
+                if (below := level + rule.levels) > _MOST_LEVELS:
+                    return False
+                for inner, inner_layout in rule.parts:
+                    waiting.append((budget.take(inner(values)), inner_layout, below))
     except Exception:  # noqa: BLE001 - an unset field, or a check, may raise
         return False
     return True
@@ -186,8 +192,7 @@ def _of_class(cls: type, column: list[Any], classes: set[type]) -> list[Any]:
 class _Budget:
     """Counts the values in the columns that one walk has made."""
 
-    def __init__(self) -> None:
-        self._left = _MOST_VALUES
+    _left = _MOST_VALUES
 
     def take(self, values: Iterable[Any]) -> list[Any]:
         """Return the values as a column, or raise `_GiveUp` if there are too many."""

@@ -70,9 +70,9 @@ _SCALAR_RULES: Final[dict[type, Rule]] = {
 _INT_AS_FLOAT: Final = Rule((_at_most(2**53),))
 
 
-def is_lossless(value: object) -> bool:
+def is_lossless(value: Any) -> bool:
     """Return True if the checks of `encoding` would certainly find nothing in `value`."""
-    return _is_candidate(type(value)) and columns.fits(value, _unannotated)
+    return _is_candidate(value.__class__) and columns.fits(value, _unannotated)
 
 
 @lru_cache(maxsize=1024)
@@ -101,7 +101,9 @@ def _annotated(shape: TypeShape, cls: Any) -> Rule | None:
         if rule is None or _has_only_meta(shape) or not (fit := pydantic_parts.column_check(shape)):
             return rule
         # pydantic may constrain an enum's member differently from the member's JSON.
-        return None if isinstance(cls, EnumType) else Rule((*rule.checks, fit), rule.parts)
+        if isinstance(cls, EnumType):
+            return None
+        return dataclasses.replace(rule, checks=(*rule.checks, fit))
     if shape.kind is Kind.ANY:
         if cls in (list, dict):
             return _annotated(class_shape(cls), cls)
@@ -117,14 +119,13 @@ def _annotated(shape: TypeShape, cls: Any) -> Rule | None:
         return Rule((lambda values: members.issuperset(map(id, values)),))
     if cls in SCALARS:
         return _SCALAR_RULES[cls]
-    inner, layouts = (
-        columns.inner_columns(cls) or [],
-        [partial(_annotated, it) for it in shape.parts],
-    )
+    inner = columns.inner_columns(cls) or []
+    layouts: list[columns.Layout] = [partial(_annotated, each) for each in shape.parts]
     if cls is dict:
-        return Rule(parts=((chain.from_iterable, {str: Rule()}.get), (inner[0], layouts[1])))
+        # Keys must be text even where they are annotated with `Any`.
+        inner, layouts[0] = [chain.from_iterable, *inner], partial(_annotated, class_shape(str))
     checks = (_have_no_extras,) if shape.is_pydantic_class else ()
-    return Rule(checks, tuple(zip(inner, layouts, strict=True)))
+    return Rule(checks, tuple(zip(inner, layouts, strict=True)), levels=1)
 
 
 def _have_no_extras(models: list[Any]) -> bool:
@@ -192,15 +193,16 @@ def _is_plain_record(shape: TypeShape) -> bool:
     """Return whether each field is written, and read again without running the class's own code."""
     cls = shape.cls
     own = [each for each in cls.__mro__[:-1] if each.__module__ not in ("pydantic.main", "msgspec")]
-    if any(_HOOKS.intersection(vars(each)) for each in own) or getattr(cls, "__parameters__", ()):
+    if any(_HOOKS.intersection(vars(each)) for each in own):
         return False
-    if not all(_is_stored(cls, field.name) for field in shape.fields):
+    is_generic = bool(getattr(cls, "__parameters__", None))
+    if is_generic or not all(_is_stored(cls, field.name) for field in shape.fields):
         return False
     if shape.is_pydantic_class:
-        return hasattr(cls, "model_dump") and _is_plain_model(shape)
+        return not dataclasses.is_dataclass(cls) and _is_plain_model(shape)
     if any(hasattr(it, "decorator_info") for each in own for it in vars(each).values()):
         return False
-    if dataclasses.is_dataclass(cls) and not records.pydantic_config(cls):
+    if not records.pydantic_config(cls) and dataclasses.is_dataclass(cls):
         hints = typing.get_type_hints(cls).values()
         has_init_var = any(isinstance(each, dataclasses.InitVar) for each in hints)
         return not has_init_var and all(each.init for each in dataclasses.fields(cls))

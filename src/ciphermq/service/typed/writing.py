@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import copy
 import sys
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from contextlib import suppress
 from functools import partial
 from typing import Any, Final
@@ -28,9 +28,6 @@ def write(value: Any) -> bytes:
     """
     if class_shape(value.__class__).is_pydantic_class:
         return _with_computed_fields(value, _by_pydantic(value))
-    # Searching a large value for pydantic's dataclasses takes far longer than writing it.
-    if "pydantic.dataclasses" not in sys.modules or columns.is_ordinary(value):
-        return _ENCODER.encode(value)
     return write_part(value)
 
 
@@ -44,10 +41,11 @@ def write_lossless(value: Any) -> bytes:
 
 def write_part(value: Any) -> bytes:
     """Return the JSON that a value gets when it is inside a list, a dict or a plain dataclass."""
-    return _ENCODER.encode(_prepared(value))
+    # Searching a value for pydantic's dataclasses takes far longer than writing it.
+    return _ENCODER.encode(_prepared(value) if "pydantic.dataclasses" in sys.modules else value)
 
 
-def parts_of(value: Any) -> Iterable[Any]:
+def parts_of(value: Any) -> Collection[Any]:
     """Return the values directly inside a container or a class with fields."""
     if names := records.field_names(value.__class__):
         return [getattr(value, name, None) for name in names]
@@ -78,7 +76,7 @@ _ENCODER: Final = msgspec.json.Encoder(enc_hook=partial(_write_model, write))
 _LOSSLESS_ENCODER: Final = msgspec.json.Encoder(enc_hook=partial(_write_model, _by_pydantic))
 
 
-def _prepared(value: Any) -> Any:
+def _prepared(value: Any, tries_columns: bool = True) -> Any:
     """Return the value with each pydantic dataclass in it replaced by that object's JSON.
 
     msgspec calls no encoding hook for dataclasses, so it would otherwise write them like plain
@@ -89,7 +87,11 @@ def _prepared(value: Any) -> Any:
     parts = parts_of(value)
     if SCALARS.issuperset(map(type, parts)):
         return value
-    new = [each if type(each) in SCALARS else _prepared(each) for each in parts]
+    if tries_columns and len(parts) >= columns.MANY:
+        if columns.is_ordinary(value):
+            return value
+        tries_columns = False  # or each level of a deep value would repeat the work
+    new = [each if type(each) in SCALARS else _prepared(each, tries_columns) for each in parts]
     if all(after is before for after, before in zip(new, parts, strict=True)):
         return value
     if isinstance(value, _COLLECTIONS):
