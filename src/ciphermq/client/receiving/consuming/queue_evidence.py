@@ -77,7 +77,7 @@ class QueueEvidence:
         to None whenever a consumer starts, because the broker then reports the limit itself.
         """
         self.is_small = False
-        """Whether the queue's limits leave space for only a few full batches, as `ask_max_tries`
+        """Whether the queue's limits leave space for only a few full batches, as `note_limits`
         last found.
         """
         self.unanswered = 0
@@ -151,10 +151,14 @@ class QueueEvidence:
             # The broker's row omits properties that have their default values.
             if row:
                 self.max_tries = max(_number(row, "max_tries"), 0) or limits.MAX_TRIES
-                self.is_small = (
-                    0 < _number(row, "max_messages") < _FEW_BATCHES * MAX_RUNS
-                    or 0 < _number(row, "max_bytes") < _FEW_BATCHES * limits.COMMON_PLAINTEXT
-                )
+                self.note_limits(row)
+
+    def note_limits(self, row: dict[str, Any]) -> None:
+        """Set `is_small` from the queue's row in a listing of the broker."""
+        self.is_small = (
+            0 < _number(row, "max_messages") < _FEW_BATCHES * MAX_RUNS
+            or 0 < _number(row, "max_bytes") < _FEW_BATCHES * limits.COMMON_PLAINTEXT
+        )
 
     async def has_other_consumers(self) -> bool:
         """Ask the broker whether the queue has other consumers. Return False without an answer.
