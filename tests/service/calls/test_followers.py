@@ -18,11 +18,13 @@ import msgspec
 import pytest
 
 from ciphermq import Message, Outbox, Receipts, Requeue, Service
+from ciphermq._common.clock import now_ms
 from ciphermq.client.outbox.relay import follower_rows
 from ciphermq.client.receiving.calls import series
 from ciphermq.protocol import followers
 from ciphermq.protocol.numbering import Run
 from ciphermq.server.engine.embedded import EmbeddedEngine
+from ciphermq.service.calls import progress
 from service.helpers.service_processes import started
 from support.queues.services import Order, bill, billing_service, dead_letters, place
 from support.security.adversary_kit import enqueue
@@ -183,6 +185,26 @@ def test_a_key_goes_on_however_a_followers_call_ends(file, broker, shop, ending)
     assert effects(file) == list(range(6))
 
 
+def test_a_slow_follower_keeps_its_head_from_being_resent(file, broker, shop, monkeypatch):
+    monkeypatch.setattr(progress, "SERVICE_SLOW_CALL", 0.0)
+    monkeypatch.setattr(progress, "_RENEWAL", 0.1)
+    # That method would report the head too, but only after 20 seconds.
+    monkeypatch.setattr(progress.ProgressReports, "_report_waiting", lambda *_: None)
+    may_return = threading.Event()
+    calls = run_billing(broker, file, lambda n, _: n == 2 and may_return.wait(60))
+    sent = place(shop, *range(4), key="a")
+    until(lambda: -2 in calls, "the follower is running")
+
+    def resend_time():
+        with closing(sqlite3.connect(file.with_name("shop.db"), timeout=60)) as db:
+            return db.execute("SELECT max(again_ms) FROM ciphermq_outbox_waiting").fetchone()[0]
+
+    monkeypatch.setattr(progress, "_MARGIN", 1e5)
+    until(lambda: resend_time() > now_ms() + 3_600_000, "the head's resending is postponed")
+    may_return.set()
+    wait_for(shop, sent[-1])
+
+
 @pytest.mark.parametrize("forgotten", ["call_ended", "take"])
 def test_a_series_whose_end_goes_unreported_does_not_block_its_key(
     file, broker, monkeypatch, forgotten
@@ -210,12 +232,24 @@ def test_a_delayed_or_large_message_is_no_follower(file, broker, shop, monkeypat
     assert effects(file) == list(range(6))
 
 
-@pytest.mark.parametrize("limit", [{"max_messages": 10}, {"max_bytes": 40_000}])
-def test_a_busy_key_passes_a_paused_message_in_a_small_queue(file, broker, shop, limit):
+@pytest.mark.parametrize(
+    ("before_start", "later"),
+    [
+        ({"max_messages": 3}, {}),
+        ({"max_bytes": 12_000}, {}),
+        ({}, {"max_messages": 10}),
+        ({}, {"max_bytes": 40_000}),
+    ],
+)
+def test_a_busy_key_passes_a_paused_message_in_a_small_queue(
+    file, broker, shop, before_start, later
+):
     """Only an empty queue accepts a batch that exceeds its limits."""
-    calls = run_billing(broker, file, lambda n, message: n == 99 and message.release(3600))
-    with broker.connect_sync("admin") as admin:
-        admin.update_queue("billing", **limit)
+    with broker.connect_sync("billing") as owner:
+        owner.update_queue("billing", **{"max_bytes": 1 << 30} | before_start)
+        calls = run_billing(broker, file, lambda n, message: n == 99 and message.release(3600))
+        if later:
+            owner.update_queue("billing", **later)
     place(shop, 99)
     until(lambda: calls, "a message is paused")
     with shop.transaction() as db:
@@ -254,16 +288,18 @@ def test_cancel_says_that_it_may_be_too_late_for_a_follower(file, broker, shop):
     assert effects(file) == [0, 1, 3, 4, 5, 7]
 
 
-def test_a_slow_head_brings_back_no_follower_that_was_rejected_meanwhile(
-    file, broker, shop, monkeypatch
+@pytest.mark.parametrize("is_slow", [True, False])
+def test_a_head_brings_back_no_follower_that_was_rejected_during_its_call(
+    file, broker, shop, monkeypatch, is_slow
 ):
-    monkeypatch.setattr(series, "SERIES_TIME", 0.5)
-    monkeypatch.setattr(series, "_PLANNED_SHARE", 1e5)
+    if is_slow:
+        monkeypatch.setattr(series, "SERIES_TIME", 0.5)
+        monkeypatch.setattr(series, "_PLANNED_SHARE", 1e5)
     may_return = threading.Event()
 
     def behave(number, message):
         if number == 1:
-            time.sleep(series.SERIES_TIME)
+            time.sleep(0.5 * is_slow)
             assert may_return.wait(60)
         if number == 2 and not message.origin.is_follower:
             message.reject()

@@ -10,10 +10,11 @@ from collections.abc import Callable
 from typing import Final
 
 from ciphermq._common import clock
-from ciphermq.client.receiving.acks import BatchAcks
+from ciphermq.client.receiving.acks import BatchAcks, DeliveryInfo
 from ciphermq.client.receiving.calls import handling
 from ciphermq.client.receiving.calls.call import HandlerCall
 from ciphermq.client.receiving.calls.scheduler import HandlerScheduler
+from ciphermq.client.receiving.calls.series import Series
 from ciphermq.client.receiving.messages import Message
 from ciphermq.client.receiving.settlements import Disposition, Settlement
 
@@ -81,7 +82,9 @@ class ProgressReports:
             if now >= self._running[call]:
                 self._running[call] = now + _RENEWAL
                 origin = call.message.origin
-                self._notify(origin, _MARGIN * _RENEWAL, is_busy=len(calls) >= slots)
+                self._notify(
+                    _awaited(call.message), _MARGIN * _RENEWAL, is_busy=len(calls) >= slots
+                )
                 if gaps is not None and now - call.began > gaps.timeout / 4:
                     gaps.returning(origin, call.message.bits, lambda: None, block=False)
 
@@ -93,3 +96,9 @@ class ProgressReports:
                 interval = min(now - since, _LONGEST_RENEWAL)
                 self._waiting[batch] = since, now + interval
                 self._notify(batch.origin, _MARGIN * interval)
+
+
+def _awaited(message: Message) -> DeliveryInfo:
+    """Return the message whose receipt the sender awaits meanwhile: a follower's is its head."""
+    series = message.settling.delivery
+    return series.head.origin if isinstance(series, Series) and not series.lost else message.origin
