@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
+import threading
+from collections.abc import Iterator
 from contextlib import closing
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
+from typing import BinaryIO, NoReturn
 
 import pytest
 
@@ -16,6 +20,7 @@ from ciphermq.errors import UsageError
 from cli.live import broker, deployment, receive, send
 from cli.stored import run_json
 from support.queues.broker import Broker
+from support.waiting import until_async
 
 pytestmark = pytest.mark.extended
 
@@ -50,6 +55,67 @@ def test_non_blocking_standard_input_is_waited_for(monkeypatch: pytest.MonkeyPat
         os.dup2(former, 0)
         os.close(former)
         os.close(reading)
+
+
+@pytest.fixture
+def pipe() -> Iterator[tuple[Input, BinaryIO]]:
+    """An input that is a pipe, and the pipe's other end."""
+    reading, writing = os.pipe()
+    with closing(Input(f"/dev/fd/{reading}")) as source, os.fdopen(writing, "wb", 0) as writer:
+        os.close(reading)
+        yield source, writer
+
+
+@pytest.fixture
+def readers(monkeypatch: pytest.MonkeyPatch) -> list[threading.Thread]:
+    """The thread of each read that has begun."""
+    threads: list[threading.Thread] = []
+    read = Input.read1
+
+    def note_and_read(source: Input, size: int) -> bytes:
+        threads.append(threading.current_thread())
+        return read(source, size)
+
+    monkeypatch.setattr(Input, "read1", note_and_read)
+    return threads
+
+
+async def test_the_chunks_of_a_pipe_are_read_on_demand_by_one_thread(
+    pipe: tuple[Input, BinaryIO], readers: list[threading.Thread]
+) -> None:
+    source, writer = pipe
+    writer.write(b"onetwo")
+    writer.close()
+    found = [(chunk, len(readers)) async for chunk in source.chunks(3)]
+    assert found == [(b"one", 1), (b"two", 2)]
+    (thread,) = set(readers)
+    assert thread.daemon
+    await asyncio.to_thread(thread.join)
+
+
+async def test_a_wait_for_a_chunk_can_be_cancelled(
+    pipe: tuple[Input, BinaryIO], readers: list[threading.Thread]
+) -> None:
+    source, writer = pipe
+    waiting = asyncio.ensure_future(anext(source.chunks(3)))
+    await until_async(lambda: readers, "the read has begun")
+    waiting.cancel()
+    with pytest.raises(asyncio.CancelledError):
+        await waiting
+    writer.write(b"one")
+    await asyncio.to_thread(readers[0].join)
+
+
+async def test_an_error_of_a_pipe_reaches_the_reader_of_its_chunks(
+    pipe: tuple[Input, BinaryIO], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def fail(*_: object) -> NoReturn:
+        raise ConnectionResetError
+
+    source, _ = pipe
+    monkeypatch.setattr(Input, "read1", fail)
+    with pytest.raises(ConnectionResetError):
+        await anext(source.chunks(3))
 
 
 def test_a_file_that_is_truncated_gives_no_half_line(

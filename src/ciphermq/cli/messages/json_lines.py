@@ -104,7 +104,7 @@ def _payload(found: _Members) -> bytes:
 async def read_messages(source: Input, plan: SendPlan) -> AsyncIterator[list[ParsedLine]]:
     """Yield the lines of each read, as soon as they are complete."""
     rest = bytearray()
-    while chunk := await source.reading(lambda: source.read1(_READ_SIZE)):
+    async for chunk in source.chunks(_READ_SIZE):
         first, *others = chunk.split(b"\n")
         if len(rest) <= LONGEST_JSON_LINE:  # a longer line is refused, so its end isn't needed
             rest += first
@@ -112,7 +112,6 @@ async def read_messages(source: Input, plan: SendPlan) -> AsyncIterator[list[Par
             lines = [bytes(rest), *others[:-1]]
             rest = bytearray(others[-1])
             yield [_parse(line, plan) for line in lines]
-        await asyncio.sleep(0)  # reading a regular file never yields to the connection
     if rest:
         yield [_parse(bytes(rest), plan)]
 
