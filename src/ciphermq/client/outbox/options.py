@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from datetime import datetime
 from functools import lru_cache
 from typing import Final, NamedTuple
@@ -110,7 +110,7 @@ def _routes(
     return [Route(name) for name in route.to] if apart and len(route.to) > 1 else [route]
 
 
-_cached_routes: Final = lru_cache(maxsize=256)(_routes)
+_cached_routes: Final[Callable[..., Sequence[Route]]] = lru_cache(maxsize=256)(_routes)
 
 
 def _topic_routes(to: str | Iterable[str], topic: str) -> list[Route]:
