@@ -71,6 +71,8 @@ EXACT = [
 ]
 
 INEXACT = [
+    (dict[str, int], {"a": 1, "a\udc80": 2}),
+    (Any, [{"a\udc80": 1}]),
     (int, "1"),
     (int, -(10**400)),
     (float, math.nan),
@@ -169,6 +171,14 @@ class OneWay(BaseModel):
     number: int = Field(default=0, serialization_alias="count")
 
 
+class WrittenUnnamed(BaseModel):
+    number: int = Field(default=0, serialization_alias="")
+
+
+class ReadUnnamed(BaseModel):
+    number: int = Field(default=0, validation_alias="")
+
+
 class Excluded(BaseModel):
     number: int = Field(exclude=True)
 
@@ -184,6 +194,7 @@ class LikeModel:
 WITH_OWN_CODE = [
     *(cls() for cls in (Doubling, Shadowing, Computing, Unread, Seeded, LikeModel)),
     *(cls(number=1) for cls in (Validated, Serialised, Totalled, Initialised, OneWay, Excluded)),
+    *(cls.model_construct(number=1) for cls in (WrittenUnnamed, ReadUnnamed)),
     Lowered.model_construct(name="A"),
 ]
 

@@ -55,6 +55,12 @@ def _have_whole_offsets(times: list[Any]) -> bool:
     return not any(each % _MINUTE for each in set(map(type(times[0]).utcoffset, times)) if each)
 
 
+def _are_unicode(keys: list[str]) -> bool:
+    """Raise if a key has a lone surrogate, which pydantic would silently replace."""
+    "".join(keys).encode()
+    return True
+
+
 def _at_most(limit: Any) -> Callable[[list[Any]], bool]:
     return lambda values: max(map(abs, values)) <= limit
 
@@ -68,6 +74,7 @@ _SCALAR_RULES: Final[dict[type, Rule]] = {
     timedelta: Rule((_at_most(timedelta(days=1_000_000)),)),
 }
 _INT_AS_FLOAT: Final = Rule((_at_most(2**53),))
+_KEYS: Final = Rule((_are_unicode,))
 
 
 def is_lossless(value: Any) -> bool:
@@ -117,13 +124,17 @@ def _annotated(shape: TypeShape, cls: Any) -> Rule | None:
         # An enum can have values that it doesn't list, such as a combination of flags.
         members = set(map(id, cls))
         return Rule((lambda values: members.issuperset(map(id, values)),))
-    if cls in SCALARS:
-        return _SCALAR_RULES[cls]
-    inner = columns.inner_columns(cls) or []
+    return _SCALAR_RULES[cls] if cls in SCALARS else _with_parts(shape)
+
+
+def _with_parts(shape: TypeShape) -> Rule:
+    """Return the rule for a container or a record that has exactly its annotated class."""
+    inner = columns.inner_columns(shape.cls) or []
     layouts: list[columns.Layout] = [partial(_annotated, each) for each in shape.parts]
-    if cls is dict:
+    if shape.cls is dict:
         # Keys must be text even where they are annotated with `Any`.
-        inner, layouts[0] = [chain.from_iterable, *inner], partial(_annotated, class_shape(str))
+        inner = [chain.from_iterable, *inner]
+        layouts[0] = {str: _KEYS}.get
     checks = (_have_no_extras,) if shape.is_pydantic_class else ()
     return Rule(checks, tuple(zip(inner, layouts, strict=True)), levels=1)
 
@@ -226,7 +237,8 @@ def _is_plain_model(shape: TypeShape) -> bool:
     cls = shape.cls
     decorators = cls.__pydantic_decorators__
     infos = records.pydantic_field_infos(cls)
-    written = [(info.serialization_alias or name,) for name, info in infos.items()]
+    aliases = {name: info.serialization_alias for name, info in infos.items()}
+    written = [(name if alias is None else alias,) for name, alias in aliases.items()]
     read = [path for field in shape.fields for path in set(field.paths)]
     return (
         cls.__pydantic_complete__

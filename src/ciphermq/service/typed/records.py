@@ -279,7 +279,8 @@ def is_field_info(value: object) -> bool:
 
 
 def _aliases(info: Any) -> tuple[Path, ...]:
-    if (alias := info.validation_alias or info.alias) is None:
+    alias = info.alias if info.validation_alias is None else info.validation_alias
+    if alias is None:
         return ()
     choices = getattr(alias, "choices", [alias])
     return tuple(tuple(getattr(each, "path", [each])) for each in choices)
