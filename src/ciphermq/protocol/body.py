@@ -131,8 +131,9 @@ class Body:
         payload, sent_ms = message.payload, message.sent_ms
         properties = encode_properties(message.content_type, message.headers)
         if _ONE.size + len(properties) + len(payload) > most or not 0 <= sent_ms <= MAX_TIME_MS:
+            # The general code raises the error for the size, or for the time.
             encoded_size(message, most)
-            return cls.of([message])  # One of these two calls raises the error.
+            cls.of([message])
         body = cls.__new__(cls)
         body.count = 1
         head = _ONE.pack(LAYOUT, 1, sent_ms, len(properties), len(payload))

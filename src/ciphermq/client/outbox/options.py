@@ -111,6 +111,7 @@ def _routes(
 
 
 _cached_routes: Final[Callable[..., Sequence[Route]]] = lru_cache(maxsize=256)(_routes)
+"""All identities share these routes. So none may reach a `Sealer`, which keeps state in a route."""
 
 
 def _topic_routes(to: str | Iterable[str], topic: str) -> list[Route]:
