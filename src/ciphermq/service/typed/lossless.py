@@ -134,7 +134,7 @@ def _with_parts(shape: TypeShape) -> Rule:
     if shape.cls is dict:
         # Keys must be text even where they are annotated with `Any`.
         inner = [chain.from_iterable, *inner]
-        layouts[0] = {str: _KEYS}.get
+        layouts[0] = lambda cls: _KEYS if cls is str else None
     checks = (_have_no_extras,) if shape.is_pydantic_class else ()
     return Rule(checks, tuple(zip(inner, layouts, strict=True)), levels=1)
 
