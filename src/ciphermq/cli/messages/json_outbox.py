@@ -268,7 +268,7 @@ def _check_size(line: ParsedLine) -> ParsedLine:
             encoded_size(_outgoing(line), LARGEST_ROW)
         except BatchTooLarge as error:
             cause = str(error).partition(". ")[0]
-            return BatchTooLarge(f"{cause}. Send a large file with --whole")
+            return BatchTooLarge(f"{cause}. Split the payload, or send it as a file with --whole")
         except UsageError as error:
             return error
     return line
