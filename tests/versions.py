@@ -34,7 +34,7 @@ PARALLEL = ("--numprocesses", "auto", "--dist", "worksteal")
 # Only `make lint` and the benchmarks use these, and neither runs on Windows.
 LINUX_TOOLS = ("import-linter", "mypy", "ruff", "huey", "pgqueuer", "procrastinate")
 
-POSTGRES = (14, 18)  # as docs/services/postgresql.md says; Django refuses older ones
+POSTGRES = (15, 18)  # as docs/services/postgresql.md says; Django refuses older ones
 DATABASE_TESTS = (
     "tests/database",
     "tests/client/inbox/test_postgres_inbox.py",
