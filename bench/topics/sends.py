@@ -189,8 +189,9 @@ def table(result: dict[str, Any]) -> str:
         ratios = (f"{other / ours:.1f}" for other in others)
         return [_USES[each["use"]].title, f"{each['messages']:,}", *times, *ratios]
 
-    releases = result["releases"]
-    head = ["CPU time", "messages", *releases, *("times as fast" for _ in releases[1:])]
+    head = ["CPU time", "messages", "this release"]
+    if len(result["releases"]) > 1:
+        head += ["the other release", "times as fast"]
     return markdown.table(head, map(row, result["results"]))
 
 
