@@ -72,6 +72,7 @@ class RetryingSender(Application):
     async def work(self) -> None:
         world, record = self.world, self.world.ledger.record(Absence)
         path, identity = world.directory / "absent.outbox", world.deployment.identity(self.name)
+        pause = max(0.1, world.plan.seconds / 10)
         with ciphermq.Outbox(path, identity=identity, receipts=self._policy) as outbox:
             async with self.connected() as client, client.relay(outbox):
                 while world.busy or outbox.promised or outbox.failed():
@@ -84,7 +85,11 @@ class RetryingSender(Application):
                     chosen = [each for each in failed if self.choices.random() < 0.7]
                     if record.is_back and (count := outbox.retry(*chosen)):
                         world.happened("retries failed messages", str(count))
-                    await asyncio.sleep(max(0.1, world.plan.seconds / 10))
+                        # Retries at a fixed pace can overload a slow broker for ever, so that it
+                        # confirms no receipt within the plan's shortest timeout.
+                        if not world.busy:
+                            pause = min(2 * pause, 10)
+                    await asyncio.sleep(pause)
         self._finished = True
         await idle()
 
