@@ -47,7 +47,7 @@ type Inner = Callable[[list[Any]], Iterable[Any]]
 
 @dataclass(frozen=True, slots=True)
 class Rule:
-    """What a column whose values all have one class must satisfy."""
+    """The conditions for a column in which all values have the same class."""
 
     checks: tuple[Callable[[list[Any]], bool], ...] = ()
     parts: tuple[tuple[Inner, Layout], ...] = ()
