@@ -19,6 +19,7 @@ from typing import Final
 from ciphermq._common import limits
 from ciphermq.client import queue_properties
 from ciphermq.client.outbox.relay.relay_receipts import RelayClient
+from ciphermq.client.queue_rows import list_queues
 from ciphermq.database.operations import Operation, Sql
 from ciphermq.errors import CipherMQError, NotFound, PreconditionFailed
 from ciphermq.protocol import ids
@@ -39,23 +40,20 @@ _DELETE_TIMEOUT: Final = 1.0
 async def limit_receipts(client: RelayClient, queue: str) -> None:
     """Give a new queue of receipts its time to live, and delete some abandoned queues."""
     context, ttl_ms = client.context, round(UNCOLLECTED_RECEIPTS * 1000)
-    own = await context.request(frames.List, again=True, what="queues", prefix=queue, exact=True)
-    if any(row.get("ttl_ms") for row in own):
+    if any(row.ttl_ms for row in await list_queues(context, prefix=queue, exact=True)):
         return
     await queue_properties.update_queue(context, queue, {"ttl_ms": ttl_ms})
     # A client may have many pages of such queues. Their names are random, so each new Outbox looks
     # at another sample: the first page, and the page behind its own queue.
     prefix, rows = ids.receipt_queue(context.name, ""), []
     for after in (None, (queue, 1)):
-        rows += await context.request(
-            frames.List, again=True, what="queues", prefix=prefix, after=after
-        )
+        rows += await list_queues(context, prefix=prefix, after=after)
     before_ms = client.confirmed_now_ms() - ttl_ms // 2
     abandoned = {
-        row["name"]
+        row.name
         for row in rows
-        if ids.receipt_queue_owner(row["name"]) and row.get("ttl_ms") == ttl_ms
-        if 0 < row.get("oldest_message_ms", 0) < before_ms
+        if ids.receipt_queue_owner(row.name) and row.ttl_ms == ttl_ms
+        if 0 < row.oldest_message_ms < before_ms
     }
     for name in sorted(abandoned)[:_DELETED_TOGETHER]:
         with suppress(NotFound, PreconditionFailed):  # another process was quicker, or reads it
