@@ -16,12 +16,13 @@ import pytest
 import ciphermq
 from ciphermq import Client, Inbox, Receipts
 from ciphermq.cli.main import run
-from ciphermq.client.outbox import watched_rows
+from ciphermq.client.outbox import resending, watched_rows
 from ciphermq.client.outbox.relay import receipt_expiry, receipt_watch
 from ciphermq.client.outbox.relay.relay_receipts import RelayClient
-from ciphermq.errors import AccessRefused
+from ciphermq.errors import AccessRefused, WaitTimeout
 from ciphermq.protocol import ids
 from ciphermq.protocol.cmq2 import frames
+from ciphermq.server.requests import listings
 from ciphermq.server.settings.access_rules import AccessRule
 from ciphermq.server.storage.names import begin_recovery
 from support.queues.broker import TIMEOUT, Broker, running_broker
@@ -93,6 +94,29 @@ async def test_a_brokers_lost_disk_loses_nothing(
     async with Worker(bob, inbox) as worker, alice.relay(stored.outbox):
         await until_async(lambda: watched(stored) == (0, 0))
     assert [message_id for message_id, _ in worker.handled] == sent
+
+
+async def test_drained_waits_for_the_resend_after_a_second_loss(
+    monkeypatch, broker: Broker, alice, bob, make_outbox: MakeOutbox
+) -> None:
+    stored = make_outbox()
+    stored.add(b"lost twice")
+    async with alice.relay(stored.outbox) as relay:
+        await relay.drained(TIMEOUT)
+        await lose_data(broker)
+        await reconnected(bob, alice)
+        await relay.drained(TIMEOUT)
+        await lose_data(broker)
+        await reconnected(bob, alice)
+        with pytest.raises(WaitTimeout, match="the broker has lost messages"):
+            await relay.drained(0.3)
+        await broker.crash()
+        with pytest.raises(WaitTimeout, match="the broker has lost messages"):
+            await relay.drained(0.3)
+        await broker.start()
+        monkeypatch.setattr(resending, "backoff_ms", lambda *_: 1)
+        await relay.drained(TIMEOUT)
+    assert await payloads(bob) == [b"lost twice"]
 
 
 async def test_each_queue_owes_its_own_receipt(
@@ -282,6 +306,19 @@ async def test_uncollected_receipts_expire_without_a_dead_letter_or_a_resend(
     await broker.holds(queue, 0, 0)
     assert broker.engine.queue(f"dead.{queue}") is None
     assert await alice.drain(stored.outbox, limit=TIMEOUT) == 0
+
+
+@pytest.mark.parametrize("row", [{"inbox": False}, {"name": 1}])
+async def test_a_malformed_list_of_queues_holds_up_no_message(
+    monkeypatch, alice: Client, bob: Client, make_outbox: MakeOutbox, row
+) -> None:
+    async def replace_rows(_context, _frame, rows):
+        rows[:] = [row]
+
+    monkeypatch.setattr(listings, "_add_ages", replace_rows)
+    stored = make_outbox()
+    stored.add(b"x")
+    assert await alice.drain(stored.outbox, limit=TIMEOUT) == 1
 
 
 async def test_a_new_outbox_deletes_only_abandoned_queues(

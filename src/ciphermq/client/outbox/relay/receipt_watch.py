@@ -29,6 +29,7 @@ silent receiver. It repeats the warning every hour.
 
 _REPEAT_AFTER: Final = 3600.0
 _SWEEP_INTERVAL: Final = 60.0
+_NO_STORE: Final = "unknown"
 
 _log = get_logger("client")
 
@@ -43,7 +44,7 @@ class ReceiptWatch:
         self._tracker = tracker
         self._loop = asyncio.get_running_loop()
         self._losses = ResendSchedule(parts.policy or Receipts(), self._loop.time())
-        self._store = "unknown"
+        self._store = _NO_STORE
         self._checked_store = ""
         """The store id with which `resend_lost` has last compared the entries."""
         self._prepared: set[str] = set()
@@ -99,11 +100,20 @@ class ReceiptWatch:
     # --- a broker's loss --------------------------------------------------------------------------
 
     @property
+    def owes_lost_rows(self) -> bool:
+        """Whether the broker that was last connected may have lost watched rows, which
+        `resend_lost` has yet to put back.
+
+        If the broker loses its data repeatedly, `resend_lost` waits for a back-off first: see
+        `ResendSchedule.accepts_loss`.
+        """
+        is_new = self.store_id() not in (_NO_STORE, self._checked_store)
+        return is_new and self._tables.reader.has_watched
+
+    @property
     def must_compare_store(self) -> bool:
         """Whether the connected broker may have lost watched rows."""
-        is_connected = self._context.connection.current is not None
-        is_new = is_connected and self.store_id() != self._checked_store
-        return is_new and self._tables.reader.has_watched
+        return self._context.connection.current is not None and self.owes_lost_rows
 
     async def resend_lost(self) -> bool:
         """Put back the rows that a broker with another store has confirmed. Return True if any."""
