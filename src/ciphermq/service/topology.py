@@ -6,13 +6,13 @@ from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
 from itertools import combinations, groupby, islice
 from operator import itemgetter
-from typing import Any, Final
+from typing import Final
 
 from ciphermq._common.hints import shell_words
 from ciphermq._common.patterns import topics_overlap
 from ciphermq._common.telemetry import get_logger
 from ciphermq.client.client import Client
-from ciphermq.client.connection.kept_topology import queue_row
+from ciphermq.client.connection.kept_topology import has_queue
 from ciphermq.errors import AccessRefused, NotFound, PreconditionFailed
 from ciphermq.service.handlers import HandlerDefinition
 
@@ -47,9 +47,9 @@ _log = get_logger("client")
 
 
 @asynccontextmanager
-async def declared(client: Client, handler: HandlerDefinition) -> AsyncIterator[dict[str, Any]]:
-    """Declare the handler's queue and binding, and yield the queue's row. During the block, the
-    client declares them again if the broker loses them.
+async def declared(client: Client, handler: HandlerDefinition) -> AsyncIterator[None]:
+    """Declare the handler's queue and binding. During the block, the client declares them again if
+    the broker loses them.
 
     Raises `NotFound` if the block fails because the queue is gone, so that the caller can retry.
     """
@@ -61,16 +61,16 @@ async def declared(client: Client, handler: HandlerDefinition) -> AsyncIterator[
         # not use the queue, the receiver reports that later.
         with suppress(PreconditionFailed, AccessRefused):
             await client.declare_queue(queue)
-    row = await queue_row(await context.connected(), queue)
+    existed = await has_queue(await context.connected(), queue)
     if (binding := _own_binding(client, handler)) is not None:
         await client.bind(binding[0], queue, binding[1])
     context.topology.keep(holder := _Holder(), queue, binding)
     try:
-        yield row
+        yield
     except AccessRefused as error:
         # The broker answers `AccessRefused` both for a forbidden queue and for a missing one. So we
         # check whether the queue has disappeared.
-        if row and not await queue_row(await context.connected(), queue):
+        if existed and not await has_queue(await context.connected(), queue):
             raise NotFound(f"the queue {queue!r} is gone") from error
         raise
     finally:

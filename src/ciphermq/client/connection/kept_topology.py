@@ -96,7 +96,7 @@ class KeptTopology:
             await self._declare(connection, [it for it in exchanges if it.exchange not in found])
         for queue in dict.fromkeys(each.queue or "" for each in self._kept.values()):
             made = [each for each in self._store.made if each.queue == queue]
-            if made and not await queue_row(connection, queue):
+            if made and not await has_queue(connection, queue):
                 await self._declare(connection, [it for it in made if it.kind is not frames.Bind])
         await self._compare_bindings(connection)
 
@@ -159,10 +159,9 @@ class KeptTopology:
                 )
 
 
-async def queue_row(connection: BrokerConnection, queue: str) -> dict[str, Any]:
-    """Return the queue's row, which is empty if this client sees no such queue."""
-    rows = await _page(connection, "queues", queue, 0)
-    return next((row for row in rows if row.get("name") == queue), {})
+async def has_queue(connection: BrokerConnection, queue: str) -> bool:
+    """Return whether the queue exists, and this client may see it."""
+    return any(row.get("name") == queue for row in await _page(connection, "queues", queue, 0))
 
 
 async def _rows(connection: BrokerConnection, what: str, prefix: str) -> list[dict[str, Any]]:

@@ -73,6 +73,9 @@ class Series:
         self.commits = 1
         # The followers' records were read when the head's call began. If the head is cancelled
         # during a long call, a follower may be rejected meanwhile. So that call's time counts too.
+        # Until the deadline, a rejected follower can still run here and commit, in order and only
+        # once. Reading each follower's records again would cost a round trip, and would still
+        # miss a rejection that comes just after the read.
         self.deadline = head.began + SERIES_TIME
 
     @property
@@ -182,10 +185,7 @@ class SeriesTable:
             self._end(series)
 
     def _ask_for_followers(self, head: BatchAcks) -> None:
-        # Followers count towards a queue's limits, and only an empty queue accepts a batch that
-        # exceeds those. In a small queue, one paused message would block all of the sender's keys.
-        if not self._loop.source.counts.is_small:
-            head.origin = replace(head.origin, followers_wanted=self._demand.wanted)
+        head.origin = replace(head.origin, followers_wanted=self._demand.wanted)
 
     def _go_on(self, series: Series) -> None:
         series.state = SeriesState.READY

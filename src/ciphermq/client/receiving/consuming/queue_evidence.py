@@ -76,10 +76,6 @@ class QueueEvidence:
         """The queue's limit on delivery attempts, as `ask_max_tries` last fetched it. It is reset
         to None whenever a consumer starts, because the broker then reports the limit itself.
         """
-        self.is_small = False
-        """Whether the queue's limits leave space for only a few full batches, as `note_limits`
-        last found.
-        """
         self.unanswered = 0
         """How many attempts to start a consumer got no answer since the last successful one. The
         broker may have started those consumers.
@@ -145,20 +141,12 @@ class QueueEvidence:
         return consumer if consumer is not None and consumer.connection.alive else None
 
     async def ask_max_tries(self) -> None:
-        """Bring `max_tries` and `is_small` up to date, if the broker answers."""
+        """Bring `max_tries` up to date, if the broker answers."""
         if (consumer := self._live_consumer()) is not None:
             row = await _queue_row(consumer.connection, self.queue)
             # The broker's row omits properties that have their default values.
             if row:
                 self.max_tries = max(_number(row, "max_tries"), 0) or limits.MAX_TRIES
-                self.note_limits(row)
-
-    def note_limits(self, row: dict[str, Any]) -> None:
-        """Set `is_small` from the queue's row in a listing of the broker."""
-        self.is_small = (
-            0 < _number(row, "max_messages") < _FEW_BATCHES * MAX_RUNS
-            or 0 < _number(row, "max_bytes") < _FEW_BATCHES * limits.COMMON_PLAINTEXT
-        )
 
     async def has_other_consumers(self) -> bool:
         """Ask the broker whether the queue has other consumers. Return False without an answer.
@@ -200,6 +188,17 @@ class QueueEvidence:
         # A server in a cluster doesn't know what is unacked at the other servers. So with other
         # consumers, we can't trust that the queue is empty.
         return QueueLook(empty and (self.exact or not others), _number(row, "ttl_ms") > 0)
+
+
+async def is_small(connection: BrokerConnection, queue: str) -> bool:
+    """Ask the broker whether a queue's limits leave space for only a few full batches. Return False
+    if the broker doesn't list the queue.
+    """
+    row = await _queue_row(connection, queue)
+    return (
+        0 < _number(row, "max_messages") < _FEW_BATCHES * MAX_RUNS
+        or 0 < _number(row, "max_bytes") < _FEW_BATCHES * limits.COMMON_PLAINTEXT
+    )
 
 
 async def _list(connection: BrokerConnection, what: str, queue: str) -> list[dict[str, Any]]:
