@@ -19,7 +19,9 @@ import pytest
 
 from ciphermq import Message, Outbox, Receipts, Requeue, Service
 from ciphermq._common.clock import now_ms
+from ciphermq.cli.main import run
 from ciphermq.client.outbox.relay import follower_rows
+from ciphermq.client.receiving import receipts
 from ciphermq.client.receiving.calls import series
 from ciphermq.protocol import followers
 from ciphermq.protocol.numbering import Run
@@ -205,6 +207,27 @@ def test_a_slow_follower_keeps_its_head_from_being_resent(file, broker, shop, mo
     wait_for(shop, sent[-1])
 
 
+def test_commands_say_that_a_slow_followers_head_may_have_taken_effect(
+    file, broker, shop, monkeypatch, capsys
+):
+    monkeypatch.setattr(progress, "SERVICE_SLOW_CALL", 0.0)
+    monkeypatch.setattr(progress, "_RENEWAL", 0.1)
+    may_return = threading.Event()
+    calls = run_billing(broker, file, lambda n, _: n == 2 and may_return.wait(60))
+    sent = place(shop, *range(4), key="a")
+    until(lambda: -2 in calls, "the follower is running")
+
+    def output_of(command, *words):
+        run(["outbox", command, str(file.with_name("shop.db")), *words])
+        return capsys.readouterr().out
+
+    until(lambda: "or has committed it" in output_of("status"), "the status names the head")
+    assert "billing may lose 1 message" in output_of("cancel", sent[1])
+    may_return.set()
+    wait_for(shop, sent[-1])
+    assert effects(file) == list(range(4))
+
+
 @pytest.mark.parametrize("forgotten", ["call_ended", "take"])
 def test_a_series_whose_end_goes_unreported_does_not_block_its_key(
     file, broker, monkeypatch, forgotten
@@ -232,31 +255,31 @@ def test_a_delayed_or_large_message_is_no_follower(file, broker, shop, monkeypat
     assert effects(file) == list(range(6))
 
 
-@pytest.mark.parametrize(
-    ("before_start", "later"),
-    [
-        ({"max_messages": 3}, {}),
-        ({"max_bytes": 12_000}, {}),
-        ({}, {"max_messages": 10}),
-        ({}, {"max_bytes": 40_000}),
-    ],
-)
+@pytest.mark.parametrize("limit", [{"max_messages": 3}, {"max_bytes": 12_000}])
+@pytest.mark.parametrize("since", ["before the start", "after the start", "after followers"])
 def test_a_busy_key_passes_a_paused_message_in_a_small_queue(
-    file, broker, shop, before_start, later
+    file, broker, shop, monkeypatch, limit, since
 ):
     """Only an empty queue accepts a batch that exceeds its limits."""
+    if since == "before the start":
+        with broker.connect_sync("billing") as owner:
+            owner.update_queue("billing", **limit)
+    calls = run_billing(broker, file, lambda n, message: n == 99 and message.release(3600))
+    earlier = list(range(100, 120)) if since == "after followers" else []
+    if earlier:
+        monkeypatch.setattr(receipts, "_LIMITS_LIFETIME", 0.0)
+        monkeypatch.setattr(follower_rows, "_REQUEST_LIFETIME", 0.5)
+        wait_for(shop, place(shop, *earlier, key="a")[-1])
+        time.sleep(0.5)
     with broker.connect_sync("billing") as owner:
-        owner.update_queue("billing", **{"max_bytes": 1 << 30} | before_start)
-        calls = run_billing(broker, file, lambda n, message: n == 99 and message.release(3600))
-        if later:
-            owner.update_queue("billing", **later)
+        owner.update_queue("billing", **limit)
     place(shop, 99)
-    until(lambda: calls, "a message is paused")
+    until(lambda: 99 in calls, "a message is paused")
     with shop.transaction() as db:
         for number in range(30):
             last = shop.send(db, Order(number), to="billing", key="a", headers={"x": "x" * 2000})
     wait_for(shop, last)
-    assert effects(file) == list(range(30))
+    assert effects(file) == [*earlier, *range(30)]
 
 
 def test_the_log_names_the_invalid_field_of_a_follower(file, broker, shop, caplog):

@@ -24,8 +24,8 @@ _ADVICE = {
     "done": "a relay of 2.0.0b4 has not released its key",
 }
 _PAUSED_ADVICE = (
-    "the receiver has paused that message, or is still handling it. The receiver's log has the "
-    "reason for a pause"
+    "the receiver has paused that message, or is still handling it, or has committed it and is "
+    "handling a later one that travelled with it. The receiver's log has the reason for a pause"
 )
 
 
