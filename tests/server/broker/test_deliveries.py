@@ -429,6 +429,39 @@ def test_the_same_client_and_name_supersede_an_older_consumer_whose_deliveries_r
     assert {held.consumer for held in given} == {consumer}
 
 
+@pytest.mark.parametrize(
+    ("remaining", "successor", "is_taken_over"),
+    [
+        pytest.param({"name": "printer"}, {}, True, id="paused"),
+        pytest.param({"name": "placeholder"}, {}, True, id="pausing"),
+        pytest.param({"name": "placeholder"}, {"instance": "old"}, False, id="moving"),
+        pytest.param({"name": "scanner", "instance": "sibling"}, {}, False, id="stopping"),
+        pytest.param({"name": "printer"}, {"name": "scanner"}, False, id="another name"),
+        pytest.param({"name": "printer"}, {"client": "s"}, False, id="another client"),
+    ],
+)
+def test_a_namesake_takes_over_the_messages_of_a_paused_receivers_cancelled_consumers(
+    remaining, successor, is_taken_over
+) -> None:
+    rig = Rig()
+    rig.queue()
+    for _ in range(3):
+        rig.publish()
+    connection, unacked = Connection(), []
+    for _ in range(2):
+        cancelled, _ = rig.consume(name="printer", instance="old", credit=1, connection=connection)
+        unacked += rig.deliveries()
+        rig.broker.cancel(cancelled, release=False, now=rig.now)
+    rig.consume(credit=0, connection=connection, **{"instance": "old"} | remaining)
+    assert numbers(unacked) == [1, 2]
+
+    rig.consume(**{"name": "printer", "instance": "new"} | successor)
+    assert numbers(rig.deliveries()) == ([1, 2, 3] if is_taken_over else [3])
+
+    rig.broker.release(connection, rig.now, lost=True)
+    assert [held.entry.crashes for held in unacked] == [{1: 1}] * 2
+
+
 def test_other_names_other_clients_and_no_name_supersede_nobody() -> None:
     rig = Rig()
     rig.queue()

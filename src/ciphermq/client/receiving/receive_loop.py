@@ -267,6 +267,10 @@ class ReceiveLoop:
         if not self.source.stopping:
             self.source.stop()
             if self.source.started and not self.source.loop.is_closed():
+                if self._requeuing is not None:
+                    # A paused receiver has a consumer without credit. While that consumer exists, a
+                    # successor of the same name would take over the messages of our running calls.
+                    self.source.feed.suspend(final=True)
                 self.requeue_unstarted()
 
     async def close(self) -> None:

@@ -309,8 +309,9 @@ class Broker:
         """Add a consumer; return it and the consumers that it supersedes.
 
         The new consumer supersedes this queue's consumers with the same client and name. Their
-        unacked messages become ready before the new consumer gets any message. A consumer without a
-        name supersedes none.
+        unacked messages become ready before the new consumer gets any message. That includes the
+        consumers that another receiver has cancelled in order to pause, although an exclusive
+        consumer waits for their messages. A consumer without a name supersedes none.
 
         `instance` is an id that is the same on all connections of one receiver, see
         `Retries.reconnected`. An `exclusive` consumer has the queue to itself. If `kind` is given,
@@ -318,14 +319,17 @@ class Broker:
         kind's rules for timeouts and credit.
         """
         queue = self.state.queue(name)
-        namesake = self.state.deliveries.named(queue, client, consumer_name)
+        deliveries = self.state.deliveries
+        namesake = deliveries.named(queue, client, consumer_name)
         superseded = [] if namesake is None else [namesake]
         admit(queue, exclusive=exclusive, superseded=superseded)
+        if consumer_name:
+            superseded += deliveries.cancelled_namesakes(queue, client, consumer_name, instance)
         for old in superseded:
             if old.sink.owner is not sink.owner and not (instance and instance == old.instance):
                 self._superseded.note(old, now)
             self._end(old, now)
-        consumer = self.state.deliveries.add_consumer(
+        consumer = deliveries.add_consumer(
             queue, client, consumer_name, sink, instance=instance, kind=kind
         )
         self._retries.reconnected(consumer)
@@ -369,10 +373,10 @@ class Broker:
         return consumer.sink
 
     def _end(self, consumer: Consumer, now: int) -> None:
-        for held in self.state.deliveries.held_by(consumer.sink.owner):
-            if held.consumer is consumer:
-                self._retries.returned(held, now)
-        self.state.deliveries.remove_consumer(consumer)
+        for held in list(consumer.held.values()):
+            self._retries.returned(held, now)
+        if consumer.number in self.state.deliveries.consumers:
+            self.state.deliveries.remove_consumer(consumer)
 
     def release(self, owner: object, now: int, *, lost: bool = False) -> None:
         """End a connection's consumers and make its unacked messages ready again.

@@ -134,6 +134,27 @@ class Deliveries:
         """Return a client's consumer of this name, which a new one would supersede, or None."""
         return self._named.get((queue, client, name))
 
+    def cancelled_namesakes(
+        self, queue: Queue, client: str, name: str, instance: str
+    ) -> list[Consumer]:
+        """Return the cancelled consumers that a new consumer of the receiver `instance` supersedes.
+
+        A receiver pauses by cancelling its consumer, which keeps the running calls' messages. If
+        the receiver then dies unnoticed, its successor would get those messages after later ones.
+        So a name is taken from the whole receiver, as long as it has any consumer on the queue. A
+        receiver without one is stopping, and is about to settle its messages.
+        """
+        others = {each.instance for each in queue.consumers} - {"", instance}
+        holders = dict.fromkeys(held.consumer for held in queue.held.values()) if others else {}
+        return [
+            each
+            for each in holders
+            if each is not None
+            and each.number not in self.consumers
+            and (each.client, each.name) == (client, name)
+            and each.instance in others
+        ]
+
     def remove_consumer(self, consumer: Consumer) -> None:
         """Stop delivering to the consumer; its unacked messages stay with its connection."""
         del self.consumers[consumer.number]

@@ -67,7 +67,7 @@ class ConsumerDeliveries:
         self.retired = False
         """Whether the consumer was cancelled or replaced. Its deliveries are still settled here."""
         self.revoked = False
-        """Whether the broker has ended this exclusive consumer, and taken its deliveries back."""
+        """Whether the broker has ended this consumer, and taken its deliveries back."""
         self.held: dict[int, BrokerDelivery] = {}
         """Unsettled deliveries by tag, oldest first."""
         self.max_tries: int | None = None
