@@ -72,6 +72,8 @@ class Run:
         self.over = False
         """Whether all kills have happened. Until then the sender continues."""
         self.texts: list[str] = []
+        self.interrupted: set[bytes] = set()
+        """The log lines that the broker was still writing when it was killed."""
         self.receiver = Receiver(
             self.place("receiver_1"), "receiver_1", BINDING, PRIVATE, "1.5", pause=0.2
         )
@@ -115,8 +117,14 @@ class Run:
         async with ciphermq.connect(self.stage.url, identity=admin, passphrase="") as watcher:
             return dict((await watcher.status())[part])
 
+    def logs(self) -> list[Path]:
+        return list(self.stage.directory.rglob("server_*.log*"))
+
     async def restart_broker(self) -> None:
         self.broker.kill()
+        for log in self.logs():
+            if unfinished := log.read_bytes().rpartition(b"\n")[2]:
+                self.interrupted.add(unfinished)
         self.broker = await asyncio.to_thread(self.stage.broker)
 
     async def database_outage(self, until: int) -> None:
@@ -195,6 +203,7 @@ async def test_every_message_has_its_row_after_kills_of_postgresql_and_the_broke
     # A receiver of 1.x acks nothing that it has seen before, so a message whose ack a kill has lost
     # stays in the queue. A few acks may have been durable before they were recorded.
     assert sum(row[6] is None for row in rows) <= left + 100
-    for log in (tmp_path / "stage").rglob("server_*.log*"):
-        for line in log.read_text().splitlines():
-            assert json.loads(line)["timestamp"]
+    assert run.logs()
+    for log in run.logs():
+        for line in log.read_bytes().splitlines():
+            assert line in run.interrupted or json.loads(line)["timestamp"]

@@ -52,6 +52,24 @@ def test_a_line_is_json_with_time_level_message_and_fields(tmp_path: Path) -> No
     assert len((tmp_path / "info.log").read_text().splitlines()) == 1
 
 
+@pytest.mark.parametrize("whole_lines", [0, 2])
+def test_a_line_that_a_kill_has_cut_short_spoils_no_other(tmp_path: Path, whole_lines: int) -> None:
+    path = tmp_path / "info.log"
+    running = start_logging(section(tmp_path))
+    get_logger("room").info("before", name="Zoë")
+    stopped(running)
+    line = path.read_bytes()
+    for size in range(len(line)):
+        left = line * whole_lines + line[:size]
+        path.write_bytes(left)
+        running = start_logging(section(tmp_path))
+        get_logger("room").info("after")
+        stopped(running)
+        *earlier, last = path.read_bytes().splitlines()
+        assert earlier == left.splitlines()
+        assert json.loads(last)["message"] == "after"
+
+
 def test_each_file_has_its_levels(tmp_path: Path) -> None:
     running = start_logging(section(tmp_path, level="debug"))
     log = get_logger("room")

@@ -134,6 +134,8 @@ class _QuietRotatingFile(RotatingFileHandler):
         )
         self._seconds = _PERIODS[settings.rotation]
         self._period = self._period_of(path.stat().st_mtime)
+        with contextlib.suppress(OSError):  # the log may be unreadable, or its disk full
+            _end_last_line(path)
 
     def shouldRollover(self, record: logging.LogRecord) -> bool:  # noqa: N802
         """Whether the file is full, or the hour or day that it covers is over (in UTC)."""
@@ -279,6 +281,19 @@ def _create(path: Path) -> None:
     ownership.make_directory(path.parent)
     if not exists(path):
         os.close(ownership.open_file(path, os.O_WRONLY, 0o666))
+
+
+def _end_last_line(path: Path) -> None:
+    """Add a line break to a log file whose last line has none.
+
+    A kill or a power loss can interrupt a write, and the next line would continue the unfinished
+    one. We don't remove the unfinished line, because another process may still be writing it.
+    """
+    if size := path.stat().st_size:
+        with path.open("a+b") as file:
+            file.seek(size - 1)
+            if file.read(1) != b"\n":
+                file.write(b"\n")
 
 
 def _console(stream: TextIO) -> logging.Handler:
