@@ -74,6 +74,22 @@ def test_handlers_share_a_connection_that_is_closed_after_the_run(inline, shop, 
     assert list(tmp_path.glob("*-wal")) == []
 
 
+def test_a_test_may_restore_its_file_between_transactions(inline, shop, tmp_path):
+    file = tmp_path / "shop.db"
+    with shop.transaction() as db:
+        db.execute("CREATE TABLE orders (id)")
+    empty = file.read_bytes()
+    with shop.transaction() as db:
+        db.execute("INSERT INTO orders VALUES (1)")
+        shop.send(db, "a", to="billing")
+
+    file.write_bytes(empty)
+
+    with shop.transaction() as db:
+        assert db.execute("SELECT * FROM orders").fetchall() == []
+        assert db.execute("SELECT name FROM sqlite_master").fetchall() == [("orders",)]
+
+
 def test_an_order_and_its_answer_are_handled_once_in_the_tests_thread(inline, shop, billing):
     threads = set(threading.enumerate())
     answers = listening(shop)
@@ -97,7 +113,7 @@ def test_an_order_and_its_answer_are_handled_once_in_the_tests_thread(inline, sh
     assert (shop.state(sent).status, billing.state(sent).status) == ("done", "unknown")
     with billing.transaction() as db:
         assert db.execute("SELECT * FROM invoices").fetchall() == [(1,)]
-        assert db.execute("SELECT * FROM ciphermq_outbox_waiting").fetchall() == []
+        assert not db.execute("SELECT 1 FROM sqlite_master WHERE name GLOB '*outbox*'").fetchall()
 
 
 @pytest.mark.extended

@@ -162,12 +162,7 @@ class InlineDatabase:
     def transaction(self) -> Iterator[Any]:
         """See `ServiceDatabase.transaction`."""
         if (connection := self.test_connection()) is None:
-            real = self.real()
-            with (
-                real.transaction_on(lambda: closing(_unsynced_connection(real)))
-                if isinstance(real, SqliteFileDatabase)
-                else real.transaction()
-            ) as db:
+            with _transaction(self.real()) as db:
                 yield db
             return
         block = self._global_session_on(connection) or self._test_savepoint(
@@ -251,7 +246,7 @@ class InlineDatabase:
             with real.transaction_on(self._idle_stores(real).borrow) as db, self._enclosing(db):
                 yield db
         else:
-            with real.transaction(alone=True) as db, self._joining_real():
+            with _transaction(real, alone=True) as db, self._joining_real():
                 yield db
 
     def keeping_connection(self) -> AbstractContextManager[None]:
@@ -264,7 +259,7 @@ class InlineDatabase:
 
     def _idle_stores(self, real: SqliteFileDatabase) -> IdleStores[SqliteStore]:
         if real not in self._stores:
-            connect = partial(_unsynced_connection, real)
+            connect = partial(_connect, real)
             self._stores[real] = IdleStores(connect, real.check_not_replaced)
         return self._stores[real]
 
@@ -327,11 +322,22 @@ class InlineDatabase:
         await borrowed.committed_async()
 
 
-def _unsynced_connection(real: SqliteFileDatabase) -> SqliteStore:
-    """Open a connection whose commits don't wait for the disk. The broker's messages are only in
-    memory, so a test can't survive a power cut anyway.
+def _transaction(real: ServiceDatabase, *, alone: bool = False) -> AbstractContextManager[Any]:
+    """Do what `real.transaction` does, but reach a SQLite file through `_connect`."""
+    if isinstance(real, SqliteFileDatabase):
+        # A test may restore its file between two transactions. A connection that stayed open would
+        # keep stale rows in the write-ahead log, so each transaction closes its connection.
+        return real.transaction_on(lambda: closing(_connect(real)), alone=alone)
+    return real.transaction(alone=alone)
+
+
+def _connect(real: SqliteFileDatabase) -> SqliteStore:
+    """Open a connection to a service's SQLite file.
+
+    The broker's messages are only in memory. So commits needn't wait for the disk, and the file
+    needn't get the Outbox's tables, whose definitions each further connection would have to parse.
     """
-    store = real.new_connection()
+    store = real.new_connection(with_outbox=False)
     store.run("PRAGMA synchronous = OFF")
     return store
 
