@@ -7,7 +7,9 @@ import random
 import socket
 import ssl
 from collections.abc import Callable
+from contextlib import suppress
 from datetime import UTC, datetime
+from itertools import count, product
 from typing import Any
 
 import pamqp.frame
@@ -165,6 +167,61 @@ async def test_a_silent_node_is_named_as_the_reason_of_a_timeout(
             await ClusterConnection(where, "test").channel()
         with pytest.raises(ClusterError, match="did not answer within"):
             await ClusterConnection(where, "test").open()
+
+
+@pytest.mark.parametrize("reason", ["cancelled", "timed out", "closed"])
+async def test_a_login_that_is_interrupted_at_any_moment_leaves_no_connection(
+    vhost: Vhost, reason: str
+) -> None:
+    # The node answers three times: with Start, Tune and OpenOk.
+    for last_answer, iterations in product((1, 2, 3), range(6)):
+        connection = ClusterConnection(options(vhost), "test")
+        await interrupt_login(connection, reason, last_answer, iterations)
+        await until_async(
+            lambda: len(asyncio.all_tasks()) == 1,
+            f"no task is left, {iterations} iterations after answer {last_answer}",
+            seconds=30,
+        )
+
+
+async def interrupt_login(
+    connection: ClusterConnection, reason: str, last_answer: int, iterations: int
+) -> None:
+    """Interrupt a login some loop iterations after an answer, and close the connection once."""
+    data_received = NodeSocket.data_received
+    timeout = asyncio.timeout(None)
+    answers = count(1)
+    is_due = asyncio.Event()
+
+    def interrupt(after: int) -> None:
+        if after:
+            asyncio.get_running_loop().call_soon(interrupt, after - 1)
+            return
+        is_due.set()
+        if reason == "cancelled":
+            opening.cancel()
+        elif reason == "timed out":
+            with suppress(RuntimeError):  # the login has ended already
+                timeout.reschedule(0)
+
+    def receive(node_socket: NodeSocket, data: bytes) -> None:
+        if next(answers) == last_answer:
+            interrupt(iterations)
+        data_received(node_socket, data)
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(NodeSocket, "data_received", receive)
+        if reason == "timed out":
+            patch.setattr(asyncio, "timeout", lambda _: timeout)
+        opening = asyncio.create_task(connection.open())
+        if reason == "closed":
+            await asyncio.wait_for(is_due.wait(), 30)
+            await connection.close()
+        with suppress(asyncio.CancelledError, ClusterError):
+            await opening
+    assert next(answers) > last_answer, "the login has not reached that answer"
+    if reason != "closed":
+        await connection.close()
 
 
 async def send_and_receive(connection: ClusterConnection) -> None:

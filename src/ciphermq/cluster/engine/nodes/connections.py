@@ -150,7 +150,7 @@ class ClusterConnection:
     async def open(self) -> NodeConnection:
         """Return the connection, reconnecting if it was lost.
 
-        Raises `ClusterError` if no node accepts one.
+        Raises `ClusterError` if no node accepts one, or if `close` is called before the login ends.
         """
         async with self._opening:
             if self._connection is not None:
@@ -165,6 +165,9 @@ class ClusterConnection:
             except ClusterError as error:
                 self.failure = str(error)
                 raise
+            if self._closed:  # `close` came during the login, and found nothing to close
+                self._connection.abort()
+                raise ClusterError("the broker is stopping")
             self.failure = None
             self._connecting_since = None
             self.channel_max = self._connection.connection_tune.channel_max
@@ -288,6 +291,11 @@ class ClusterConnection:
             # aiormq doesn't wrap these errors. They occur, for example, when a load balancer
             # without backends closes the connection at once.
             raise ConnectionError("the connection ended before AMQP's login") from error
+        except asyncio.CancelledError, TimeoutError:
+            # aiormq logs in with its own task, which can succeed just before we are interrupted.
+            # The connection would then stay open with no owner, so we abort it.
+            connection.abort()
+            raise
         return connection
 
     def _explain(self, error: BaseException) -> str:
