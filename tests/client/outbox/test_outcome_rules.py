@@ -27,6 +27,7 @@ from ciphermq.protocol.receipt import Receipt, ranges_of
 NOW = 1_800_000_000_000
 TEN_MINUTES = 600_000
 BASE, OTHER_BASE = b"a" * 14 + bytes(2), b"b" * 14 + bytes(2)
+RECEIPT_ID = b"this receipt"
 BOB, CAROL, BOBS_JOBS, SHARED, UNKNOWN = range(1, 6)
 ROUTES = {
     BOB: Route("bob"),
@@ -82,6 +83,16 @@ ANSWERS = {
         NamedRows([owed(route=CAROL), owed(base=OTHER_BASE)], [CANCELLED]),
         [],
     ),
+    "rejected by a new receipt after a retry": (
+        receipt(rejected=1),
+        NamedRows([owed()], rejections=[StoredRejection(BASE, b"", b"earlier")]),
+        [(1, 0, 1, 0)],
+    ),
+    "rejected by the same receipt after a retry": (
+        receipt(done=0b10, rejected=0b01),
+        NamedRows([owed(0b11)], rejections=[StoredRejection(BASE, b"", RECEIPT_ID)]),
+        [(1, 0b10, 0, 0b01)],
+    ),
     "from before a restore": (receipt(done=1), NamedRows([owed()], [failed()], **RESTORED), []),
 }
 """A receipt, the stored rows, and for each answered row: its `seq`, and its messages that are done,
@@ -91,7 +102,7 @@ are rejected, and remain.
 
 @pytest.mark.parametrize(("report", "found", "expected"), ANSWERS.values(), ids=ANSWERS)
 def test_a_receipt_settles_only_its_own_copies(report, found, expected):
-    decision = decide(report, found, {}, ROUTES, NOW)
+    decision = decide(report, RECEIPT_ID, found, {}, ROUTES, NOW)
     answers = [(it.row.seq, it.done, it.rejected, it.remaining) for it in decision.answered]
     assert answers == expected
     assert decision.settled == sum(
@@ -133,7 +144,7 @@ REDRIVES = {
 @pytest.mark.parametrize(("report", "who", "routes", "expected"), REDRIVES.values(), ids=REDRIVES)
 def test_done_overrules_only_a_rejection_of_the_same_delivery(report, who, routes, expected, marks):
     found = NamedRows(rejections=[StoredRejection(BASE, b"\x03", b"earlier")], **marks)
-    decision = decide(report, found, {b"earlier": who} if who else {}, routes, NOW)
+    decision = decide(report, RECEIPT_ID, found, {b"earlier": who} if who else {}, routes, NOW)
     assert [each.done for each in decision.redriven] == expected
     assert (decision.is_trusted, decision.settled) == (
         (False, 0) if marks else (True, len(expected))
@@ -159,7 +170,7 @@ BLOCKERS = {
 
 @pytest.mark.parametrize(("report", "found", "ended"), BLOCKERS.values(), ids=BLOCKERS)
 def test_only_done_ends_a_blocker(report, found, ended):
-    decision = decide(report, found, {}, ROUTES, NOW)
+    decision = decide(report, RECEIPT_ID, found, {}, ROUTES, NOW)
     assert list(decision.ended_blockers.values()) == ended
     assert decision.blocker_routes == [BOB] * (BLOCKER in found.blockers)
 
@@ -170,7 +181,7 @@ def test_only_done_ends_a_blocker(report, found, ended):
 )
 def test_a_receipt_shows_the_latest_due_time_that_has_passed(due_times, marks, expected):
     found = NamedRows([owed(due_ms=each) for each in due_times], **marks)
-    assert decide(receipt(done=1), found, {}, ROUTES, NOW).due_ms == expected
+    assert decide(receipt(done=1), RECEIPT_ID, found, {}, ROUTES, NOW).due_ms == expected
 
 
 # --- cancellations ------------------------------------------------------------------------------

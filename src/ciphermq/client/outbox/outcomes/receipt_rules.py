@@ -10,6 +10,7 @@ receiver's Inbox drops. These are the rules, to which the comments below refer:
 4. A cancelled copy can become done, but not rejected.
 5. "Done" overrules an earlier rejection of the same delivery, whose dead letter was redriven.
 6. Only "done" ends a blocker, which blocks the message's ordering key.
+7. A stored rejection is not applied again, so that a redelivery of its receipt can't undo `retry`.
 """
 
 from __future__ import annotations
@@ -104,6 +105,7 @@ class ReceiptDecision:
 
 def decide(
     report: ReceiptReport,
+    receipt_id: bytes,
     found: NamedRows,
     rejecters: Mapping[bytes, Destination],
     routes: Mapping[int, Route],
@@ -137,6 +139,11 @@ def decide(
     # Rule 1.
     if not is_trusted(said, found):
         return ReceiptDecision(False, [], redriven, {}, blocker_routes, due_ms=0)
+
+    # Rule 7. A `retry` takes its messages out of a stored rejection, but the rejection stays.
+    # A late receipt that has no stored rejection, such as a duplicate's, still rejects the retried
+    # messages. They then keep their payloads, and are listed for another `retry`.
+    rejected = rejected | {it.base: 0 for it in found.rejections if it.receipt_id == receipt_id}
 
     # Rules 3 and 4.
     answered = []
