@@ -19,7 +19,7 @@ from ciphermq import Client, PostgresInbox, PostgresOutbox, Receipts
 from ciphermq._common.clock import now_ms
 from ciphermq.client.outbox import capacity, outcomes, polling
 from ciphermq.client.outbox.postgres import old_snapshots, postgres_tables
-from ciphermq.client.outbox.relay import overdue, row_reader
+from ciphermq.client.outbox.relay import overdue, relay_keys, row_reader
 from ciphermq.client.outbox.relay.relay_operations import OutboxTables
 from ciphermq.client.outbox.relay.sealed_batches import BatchToStore, SealedRow
 from ciphermq.client.outbox.resending import Evidence
@@ -88,6 +88,7 @@ def wire(database: Database, monkeypatch: pytest.MonkeyPatch) -> Iterator[Wire]:
     # Nothing that is due by the clock is to be counted.
     monkeypatch.setattr(postgres_tables, "OUTBOX_LEASE", 1e5)
     monkeypatch.setattr(old_snapshots, "OUTBOX_SNAPSHOT_CHECK", 1e5)
+    monkeypatch.setattr(relay_keys, "OUTBOX_KEY_CHECK", 1e5)
     monkeypatch.setattr(capacity, "_COUNT_AFTER_MS", 10**8)
     with socket.create_server(("127.0.0.1", 0)) as listener:
         yield Wire(database, listener)

@@ -16,11 +16,11 @@ from ciphermq.client.outbox import marks
 from ciphermq.client.outbox.postgres import postgres_tables
 from ciphermq.server.monitoring.metrics import client_alerts
 from ciphermq.service import second_database, setup_warnings
-from ciphermq.testing.postgres import binaries
 from support.machine.lossy_proxy import LossyProxy
 from support.queues.previews import POLL, JobWorker, databases, errors
 from support.released import environment
 from support.sql.databases import url_of
+from support.sql.postgres import required_binaries
 from support.waiting import until_async
 
 __all__ = ["databases"]
@@ -89,9 +89,9 @@ def has_known_for_an_hour(database):
 
 def branch(original, empty):
     """Copy a database while it is in use."""
-    dump = subprocess.check_output([binaries() / "pg_dump", original.url])
+    dump = subprocess.check_output([required_binaries() / "pg_dump", original.url])
     subprocess.run(
-        [binaries() / "psql", "-q", empty.url], input=dump, check=True, capture_output=True
+        [required_binaries() / "psql", "-q", empty.url], input=dump, check=True, capture_output=True
     )
 
 

@@ -15,6 +15,7 @@ from typing import ClassVar, Final, Protocol
 import pytest
 
 from ciphermq import Identity
+from ciphermq._common import disk
 from ciphermq.identity import files
 from ciphermq.identity.directory import IdentityDirectory
 from support.key_changes.machines import CA, PASSPHRASE, Machines
@@ -189,10 +190,12 @@ class Holder(ABC):
     def copy_machine(self, name: str, machine: str) -> None:
         """Put a copy of the client's files on another machine."""
         self._clients[machine] = name
+        # The running client may rename a temporary file between the listing and its copy.
+        temporary = f".*.{disk._TEMPORARY_PATTERN}"
         shutil.copytree(
             self.machines.root / name,
             self.machines.root / machine,
-            ignore=shutil.ignore_patterns("*.db*", "*.log"),
+            ignore=shutil.ignore_patterns("*.db*", "*.log", temporary),
         )
 
     def shorten(self, constant: str) -> None:
