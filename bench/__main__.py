@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import argparse
+import atexit
 import json
+import os
 import signal
 import sys
 import tempfile
@@ -137,7 +139,14 @@ def explained(words: Sequence[str]) -> str:
 def _end(number: int, _: FrameType | None) -> None:
     """Exit cleanly, so that a benchmark's processes are stopped and its folder is removed."""
     signal.signal(number, signal.SIG_IGN)
+    atexit.register(_end_children)
     sys.exit(128 + number)
+
+
+def _end_children() -> None:
+    """End the remaining processes. The signal may have come while `Popen` was starting one."""
+    for pid in machine.children_of(os.getpid()):
+        os.kill(pid, signal.SIGTERM)
 
 
 def _positive(text: str) -> int:

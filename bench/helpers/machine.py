@@ -176,3 +176,8 @@ def memory_mb(pid: int) -> dict[str, float]:
 def size_of(directory: Path) -> int:
     """The bytes of all files below a directory."""
     return sum(path.stat().st_blocks * 512 for path in directory.rglob("*") if path.is_file())
+
+
+def children_of(pid: int) -> list[int]:
+    """Return the processes that the main thread of the process `pid` has started."""
+    return [int(word) for word in Path(f"/proc/{pid}/task/{pid}/children").read_text().split()]

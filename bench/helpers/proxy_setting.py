@@ -167,7 +167,7 @@ def ciphermq_proxy(
                 f"LISTEN START_SECURE {ports['tls_in']}",
             ):
                 _say(control, command)
-            pids = [process.pid, *_children(process.pid)]
+            pids = [process.pid, *machine.children_of(process.pid)]
             everything = {**ports, ECHO: ports[SINK], "tls_out": ports[SINK]}
             yield Setting(f"ciphermq_{workers}", everything, pids)
 
@@ -197,10 +197,6 @@ def _connectable(port: int) -> bool:
     return True
 
 
-def _children(pid: int) -> list[int]:
-    return [int(word) for word in Path(f"/proc/{pid}/task/{pid}/children").read_text().split()]
-
-
 @contextmanager
 def _running(command: list[str], ready: Callable[[], bool]) -> Iterator[subprocess.Popen[bytes]]:
     """A process until the block ends."""
@@ -213,7 +209,7 @@ def _running(command: list[str], ready: Callable[[], bool]) -> Iterator[subproce
             time.sleep(0.05)
         yield process
     finally:
-        children = _children(process.pid) if process.poll() is None else []
+        children = machine.children_of(process.pid) if process.poll() is None else []
         process.terminate()
         try:
             process.wait(20)
