@@ -43,6 +43,11 @@ class _Pinger:
                 self._is_running = True
                 threading.Thread(target=self._run, name="ciphermq keepalive", daemon=True).start()
 
+    def awaits_answer(self) -> bool:
+        # A finaliser may call this method in a thread that holds `_lock`, so we don't take the
+        # lock. A `WeakSet` iterates over a copy of itself.
+        return any(each.open and each.owed() for each in self._connections)
+
     def _run(self) -> None:
         while True:
             with self._lock:
@@ -67,3 +72,8 @@ _pinger = PerProcess(_Pinger)
 def keep_alive(connection: FrameConnection) -> None:
     """Send PINGs for `connection` from now on, whenever its event loop is blocked."""
     _pinger.get().add(connection)
+
+
+def awaits_answer() -> bool:
+    """Return whether any client of this process is waiting for an answer from its server."""
+    return _pinger.get().awaits_answer()

@@ -11,6 +11,7 @@ import itertools
 import sys
 import threading
 import time
+from collections.abc import Callable
 from contextlib import suppress
 from functools import cache
 from pathlib import Path
@@ -75,11 +76,12 @@ def warn_of_thread(owner: str) -> None:
     )
 
 
-def wait_for_idle_threads() -> None:
+def wait_for_idle_threads(awaits_answer: Callable[[], bool] = lambda: False) -> None:
     """In an import that uWSGI's fork will follow, give other threads a moment to finish their work.
 
-    Our threads have a little work left after each blocking call. If that call is the last statement
-    of the application's import, uWSGI would fork in the middle of that work.
+    Our threads have some work left after each call, such as sending an ack. If that call is the
+    last statement of the application's import, uWSGI would fork in the middle of that work. A
+    thread is not idle while `awaits_answer` returns True, because the answer will wake it.
     """
     if not will_fork_without_hooks() or threading.current_thread() is not threading.main_thread():
         return
@@ -88,6 +90,8 @@ def wait_for_idle_threads() -> None:
     for _ in range(_MOST_CHECKS):
         before = _cpu_time_of_other_threads()
         clock.source.sleep(_QUIET)
+        if awaits_answer():
+            continue
         is_quiet = _cpu_time_of_other_threads() - before < _QUIET / 1000
         if is_quiet and not _is_another_thread_runnable():
             return
