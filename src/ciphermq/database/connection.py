@@ -248,9 +248,10 @@ class OwnConnection:
 
 
 def _result_of[T](answer: Future[T]) -> T:
-    result = answer.result()
-    uwsgi.wait_for_idle_threads()
-    return result
+    try:
+        return answer.result()
+    finally:
+        uwsgi.wait_for_idle_threads()
 
 
 class _SessionSlot:

@@ -62,7 +62,8 @@ class FrameConnection(MessageConnection):
         self.owed: Callable[[], bool] = lambda: False
         """A callback that returns whether this side is waiting for an answer from the peer.
 
-        It is called regularly. While an answer is due, a silent peer times out sooner.
+        It is called regularly. While an answer is due, a silent peer times out sooner. Other
+        threads call it too, so it must neither change nor iterate over anything.
         """
         self._replacing = False
         self._ticked = clock.source.monotonic()

@@ -5,6 +5,8 @@ send them. After a minute of silence the server would treat the client as dead, 
 messages to another client. So one thread checks the connections of all clients in the process, and
 sends a PING on each whose event loop has not run for a while. `TcpTlsConnection.exchange` does the
 sending.
+
+This module knows all of the process's connections, so it also says whether any awaits an answer.
 """
 
 from __future__ import annotations

@@ -7,7 +7,6 @@ locked state, and hangs before it can run any code of ours. Only uWSGI's setting
 
 from __future__ import annotations
 
-import itertools
 import sys
 import threading
 import time
@@ -25,10 +24,8 @@ _QUIET: Final = 0.02
 _MOST_CHECKS: Final = 10
 """How often to check that. The application's own threads may never be idle."""
 
-_MOST_WAITS: Final = 100
-"""How many calls wait for idle threads. An import that sends much must not become slow."""
-
-_waits = itertools.count()
+_ANSWER_WAIT: Final = 2.0
+"""Seconds to wait for a broker's answers. The application's own threads may keep asking."""
 
 
 def will_fork_without_hooks() -> bool:
@@ -80,18 +77,20 @@ def wait_for_idle_threads(awaits_answer: Callable[[], bool] = lambda: False) -> 
     """In an import that uWSGI's fork will follow, give other threads a moment to finish their work.
 
     Our threads have some work left after each call, such as sending an ack. If that call is the
-    last statement of the application's import, uWSGI would fork in the middle of that work. A
-    thread is not idle while `awaits_answer` returns True, because the answer will wake it.
+    last statement of the application's import, uWSGI would fork in the middle of that work. We
+    can't know which call is the last, so every call waits, even one from a finaliser.
+
+    `awaits_answer` returns whether a broker's answer is due. That answer will wake a thread, so we
+    wait for it too.
     """
     if not will_fork_without_hooks() or threading.current_thread() is not threading.main_thread():
         return
-    if next(_waits) >= _MOST_WAITS:
-        return
+    deadline = clock.source.monotonic() + _ANSWER_WAIT
     for _ in range(_MOST_CHECKS):
         before = _cpu_time_of_other_threads()
         clock.source.sleep(_QUIET)
-        if awaits_answer():
-            continue
+        while awaits_answer() and clock.source.monotonic() < deadline:
+            clock.source.sleep(_QUIET)
         is_quiet = _cpu_time_of_other_threads() - before < _QUIET / 1000
         if is_quiet and not _is_another_thread_runnable():
             return
