@@ -48,7 +48,7 @@ def test_a_thread_that_waits_for_a_core_is_not_taken_for_idle():
     ],
 )
 def test_every_call_of_a_long_import_waits(hand_over):
-    loop, checks = running_loop(), []
+    loop, checks, has_waited = running_loop(), [], []
     with pytest.MonkeyPatch.context() as in_master:
         in_master.setattr(uwsgi, "will_fork_without_hooks", lambda: True)
         in_master.setattr(uwsgi, "_QUIET", 1e-6)
@@ -56,7 +56,9 @@ def test_every_call_of_a_long_import_waits(hand_over):
         in_master.setattr(uwsgi, "_cpu_time_of_other_threads", lambda: 0.0)
         in_master.setattr(uwsgi, "_is_another_thread_runnable", lambda: checks.append(None))
         for _ in range(300):
+            checks.clear()
             with suppress(ValueError):
                 hand_over(loop)
+            has_waited.append(bool(checks))
     loop.stop()
-    assert len(checks) == 300
+    assert has_waited == [True] * 300
