@@ -25,7 +25,9 @@ _MOST_CHECKS: Final = 10
 """How often to check that. The application's own threads may never be idle."""
 
 _ANSWER_WAIT: Final = 2.0
-"""Seconds to wait for a broker's answers. The application's own threads may keep asking."""
+"""Seconds for which one call waits for the brokers' answers. Another thread of the application may
+send requests all the time, so that some answer is always due.
+"""
 
 
 def will_fork_without_hooks() -> bool:
