@@ -21,12 +21,12 @@ import pytest
 
 
 def cpu_seconds() -> float:
-    """Return the CPU time of this process and of its descendants, whether or not they have ended."""
+    """Return the CPU time of this process and of its running and ended descendants."""
     children: dict[int, list[int]] = defaultdict(list)
     ticks: dict[int, int] = {}
-    for pid in map(int, filter(str.isdigit, os.listdir("/proc"))):
-        with suppress(OSError), open(f"/proc/{pid}/stat", "rb", buffering=0) as file:
-            fields = file.read(1024).rpartition(b")")[2].split()
+    for pid in (int(entry.name) for entry in os.scandir("/proc") if entry.name.isdigit()):
+        with suppress(OSError):
+            fields = Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()
             children[int(fields[1])].append(pid)
             ticks[pid] = sum(map(int, fields[11:15]))  # its own, and its ended children's
     running = [pid for pid in children[os.getpid()] if not _supervises_rabbitmq(pid)]
