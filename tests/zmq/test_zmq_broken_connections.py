@@ -321,7 +321,7 @@ async def test_a_message_that_fails_does_not_leave_the_next_lying_there(
             done.set()
         raise ZeroDivisionError
 
-    here, there = context.socket(zmq.PAIR), context.socket(zmq.PAIR)
+    here, there = socket_io.new_socket(zmq.PAIR, context), context.socket(zmq.PAIR)
     here.bind("inproc://wires")
     there.connect("inproc://wires")
     wires = ZmqReader(here, take)

@@ -7,12 +7,12 @@ import pytest
 
 import zmq
 from ciphermq.zmq.sockets.reader import ZmqReader
-from ciphermq.zmq.sockets.socket_io import configure
+from ciphermq.zmq.sockets.socket_io import configure, new_socket
 
 
 async def test_a_failed_send_does_not_hide_a_message():
     with zmq.Context() as context, context.socket(zmq.DEALER) as peer:
-        router = context.socket(zmq.ROUTER)
+        router = new_socket(zmq.ROUTER, context)
         configure(router)
         router.bind("inproc://reader")
         peer.connect("inproc://reader")

@@ -216,7 +216,7 @@ class RouterMachine:
     @property
     def peers(self) -> list[Peer]:
         """The clients that are connected now."""
-        found = [entry.peer for entry in self._entries.values()]
+        found = [entry.peer for entry in list(self._entries.values())]
         return [peer for peer in found if peer is not None and peer.alive]
 
     @property

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import os
 import ssl
 import threading
 import weakref
@@ -110,7 +111,7 @@ class _LoopSocket:
         self._fault: zmq.ZMQError | None = None
         self._fault_raised = False
         self._postponed = 0
-        self._descriptor = int(self.socket.fd)
+        self._descriptor = self.socket.copy_descriptor()
         self._loop.add_reader(self._descriptor, self._look)
         self._tick_again()
         self._look_soon()
@@ -275,6 +276,7 @@ class _LoopSocket:
         if (ticker := self._ticker()) is not None:
             ticker.cancel()
         self._loop.remove_reader(self._descriptor)
+        os.close(self._descriptor)
         self.socket.on_close = None
         self.socket.close()
         self._wake()

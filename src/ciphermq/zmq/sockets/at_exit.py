@@ -146,9 +146,13 @@ class _Closing:
         self._back_off(afresh=True)
         address = f"inproc://ciphermq-exit-{os.urandom(8).hex()}"
         try:
-            self._monitor = zmq.Socket(sock.socket.context, zmq.PAIR)
-            sock.socket.monitor(address, events=0)
-            self._monitor.connect(address)
+            # Another thread may be destroying the context, which ZeroMQ frees once its last socket
+            # is closed. So keep this socket open until the monitor exists. The context doesn't know
+            # of the monitor, so `destroy` waits for it instead of closing it.
+            with sock.socket.guard:
+                sock.socket.monitor(address, events=0)
+                self._monitor = zmq.Socket(sock.socket.context, zmq.PAIR)
+                self._monitor.connect(address)
         except zmq.ZMQError:
             self._end_watch()
 

@@ -96,7 +96,6 @@ class BackgroundSocket(ABC):
     def abandon(self) -> None:
         """Internal: give the socket up in a forked child, since it belongs to the parent."""
         self._socket_lock.forget()
-        self.socket.guard = threading.RLock()
         self._lock = self._socket_lock.lock
         self._closed = threading.Event()
         self._closed.set()

@@ -35,7 +35,7 @@ from ciphermq.zmq.protocol.packet import (
 from ciphermq.zmq.protocol.session import reset_message
 from ciphermq.zmq.sockets.connection import ZmqTlsConnection
 from ciphermq.zmq.sockets.reader import ZmqReader
-from ciphermq.zmq.sockets.socket_io import configure, size_buffer
+from ciphermq.zmq.sockets.socket_io import configure, new_socket, size_buffer
 
 _Key = tuple[Envelope, bytes]
 
@@ -75,7 +75,7 @@ class ZmqListener:
         # Use a separate ZeroMQ context, so that its threads end with the listener and other sockets
         # don't delay them.
         self._zmq = zmq.Context()
-        sock = self._zmq.socket(zmq.ROUTER)
+        sock = new_socket(zmq.ROUTER, self._zmq)
         configure(sock)
         sock.handshake_ivl = int(limits.HANDSHAKE_TIMEOUT * 1000)  # closes peers that stay silent
         sock.ipv6 = ":" in self.where[0]

@@ -15,12 +15,11 @@ import select
 import threading
 from typing import Final
 
-import zmq
 from ciphermq._common.process.process_mark import this_process
 from ciphermq._common.system.posix.sockets import new_poll
 from ciphermq.errors import UsageError
 from ciphermq.transport.forking import forked
-from ciphermq.zmq.sockets.socket_io import has_input
+from ciphermq.zmq.sockets.socket_io import RawSocket, has_input
 
 _PIPE_READ_SIZE: Final = 4096
 
@@ -32,7 +31,7 @@ class SocketLock:
     `enter`, which asks the current holder to release it.
     """
 
-    def __init__(self, sock: zmq.Socket[bytes]) -> None:
+    def __init__(self, sock: RawSocket) -> None:
         self._sock = sock
         self._process = this_process()
         self.forget()

@@ -8,12 +8,13 @@ be more.
 from __future__ import annotations
 
 import asyncio
+import os
 from collections.abc import Callable
 
 import zmq
 from ciphermq.zmq.protocol import limits as zmq_limits
 from ciphermq.zmq.protocol.packet import Buffer
-from ciphermq.zmq.sockets.socket_io import NOBLOCK, read, write
+from ciphermq.zmq.sockets.socket_io import NOBLOCK, RawSocket, read, write
 
 
 class ZmqReader:
@@ -21,7 +22,7 @@ class ZmqReader:
 
     def __init__(
         self,
-        sock: zmq.Socket[bytes],
+        sock: RawSocket,
         on_message: Callable[[list[Buffer]], None],
         on_broken: Callable[[zmq.ZMQError], None] | None = None,
     ) -> None:
@@ -30,11 +31,16 @@ class ZmqReader:
         self._on_message = on_message
         self._on_broken = on_broken
         self._loop = asyncio.get_running_loop()
-        self._descriptor = int(sock.fd)
+        self._descriptor = sock.copy_descriptor()
         self._look_due = False
         self._closed = False
         self._loop.add_reader(self._descriptor, self._look)
         self._look_soon()
+
+    def __del__(self) -> None:
+        # An event loop can end while the reader is open. The socket then closes itself.
+        if not getattr(self, "_closed", True):
+            os.close(self._descriptor)
 
     def send(self, frames: list[Buffer]) -> None:
         """Send a message, whole or not at all; raises `zmq.ZMQError` as ZeroMQ does."""
@@ -48,6 +54,7 @@ class ZmqReader:
         if not self._closed:
             self._closed = True
             self._loop.remove_reader(self._descriptor)
+            os.close(self._descriptor)
             self.sock.close()
 
     def _look_soon(self) -> None:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import ipaddress
 import math
+import os
 import secrets
 import socket
 import threading
@@ -22,6 +23,7 @@ import zmq
 from ciphermq._common import limits
 from ciphermq._common.malloc import keep_freed_memory
 from ciphermq.transport import tcp_keepalive
+from ciphermq.transport.forking import leave_to_parent
 from ciphermq.transport.happy_eyeballs import NEXT_ADDRESS_DELAY
 from ciphermq.transport.revoked_peers import is_revoked
 from ciphermq.zmq.protocol import limits as zmq_limits
@@ -45,7 +47,7 @@ _INPUT: Final = int(zmq.POLLIN)
 _EVENTS: Final = int(zmq.EVENTS)
 
 # These functions bypass pyzmq's Python wrapper methods, whose options are not needed here. For a
-# small frame, they take a fifth of the wrappers' time.
+# small frame, they take a fifth of the wrappers' time. Their callers must hold the socket's guard.
 _send = zmq.backend.Socket.send
 _recv = zmq.backend.Socket.recv
 _get = zmq.backend.Socket.get
@@ -82,8 +84,12 @@ class RawSocket(zmq.Socket[bytes]):
     connect it, while the background thread works."""
 
     guard: threading.RLock
-    """The lock that keeps the application and the background thread from using this socket at the
-    same time.
+    """The lock that is held during each call of ZeroMQ on this socket.
+
+    A ZeroMQ socket is not thread-safe. The application may set an option while the background
+    thread sends, and any thread may close the socket with `Context.destroy`, which would crash the
+    process in the middle of a send. An event loop takes this lock too, so its holder must never
+    wait for a peer.
     """
     names: HostNames
     """The endpoints with host names, which ZeroMQ never sees."""
@@ -98,6 +104,11 @@ class RawSocket(zmq.Socket[bytes]):
         self.guard = threading.RLock()
         self.names = HostNames()
         super().__init__(*args, **options)
+        leave_to_parent(self)
+
+    def abandon(self) -> None:
+        """Internal: make a new guard in a forked child, since a parent's thread may hold it."""
+        self.guard = threading.RLock()
 
     def close(self, linger: int | None = None) -> None:
         if (tell := self.on_close) is not None and not self.closed:
@@ -107,6 +118,15 @@ class RawSocket(zmq.Socket[bytes]):
             tell()
         with self.guard:
             super().close(linger)
+
+    def copy_descriptor(self) -> int:
+        """Return a copy of the socket's descriptor for an event loop. The caller must close it.
+
+        `Context.destroy` closes the original without telling the loop. uvloop aborts the process if
+        it begins to watch a closed descriptor, and the number could also go to another socket.
+        """
+        with self.guard:
+            return os.dup(int(self.fd))
 
     def bind(self, addr: str) -> Any:
         with self._options_for(addr, {}):
@@ -289,31 +309,34 @@ def _is_loopback(address: str) -> bool:
         return False
 
 
-def read(sock: zmq.Socket[bytes], flags: int) -> list[Buffer]:
+def read(sock: RawSocket, flags: int) -> list[Buffer]:
     """Receive the next message without copying its large frames. Raises the errors of
     `zmq.Socket`.
     """
     frames: list[Buffer] = []
-    while True:
-        frame = _recv(sock, flags, False)
-        frames.append(frame.bytes if len(frame) < _COPIED_BELOW else frame.buffer)
-        if not frame.more:
-            return frames
+    with sock.guard:
+        while True:
+            frame = _recv(sock, flags, False)
+            frames.append(frame.bytes if len(frame) < _COPIED_BELOW else frame.buffer)
+            if not frame.more:
+                return frames
 
 
-def write(sock: zmq.Socket[bytes], frames: list[Buffer]) -> None:
+def write(sock: RawSocket, frames: list[Buffer]) -> None:
     """Send a message, whole or not at all; raises `zmq.Again` when ZeroMQ's queue is full."""
     last = len(frames) - 1
-    for at, frame in enumerate(frames):
-        flags = NOBLOCK if at == last else _MORE
-        # Let pyzmq copy the frame. Without a copy, pyzmq must track when ZeroMQ has finished with
-        # the buffer, which costs a thread switch for every frame.
-        _send(sock, frame, flags)
+    with sock.guard:
+        for at, frame in enumerate(frames):
+            flags = NOBLOCK if at == last else _MORE
+            # Let pyzmq copy the frame. Without a copy, pyzmq must track when ZeroMQ has finished
+            # with the buffer, which costs a thread switch for every frame.
+            _send(sock, frame, flags)
 
 
-def has_input(sock: zmq.Socket[bytes]) -> bool:
+def has_input(sock: RawSocket) -> bool:
     """Whether a message has come."""
-    return bool(int(_get(sock, _EVENTS)) & _INPUT)
+    with sock.guard:
+        return bool(int(_get(sock, _EVENTS)) & _INPUT)
 
 
 class _SocketIO:
