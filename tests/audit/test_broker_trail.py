@@ -25,6 +25,7 @@ from ciphermq.server.settings.values import Address
 from support.queues.background import background_broker
 from support.queues.broker import Broker, running_broker
 from support.queues.deployment import Deployment, make_deployment
+from support.waiting import TIMEOUT
 
 pytestmark = pytest.mark.extended
 
@@ -125,7 +126,7 @@ async def test_access_changes_and_the_brokers_own_deletions_are_recorded(
             await broker.server.context.reply_queues.prune(broker.engine)
         for text, counter in ((_RULE, "access_reloads"), ("[[", "access_reloads_failed")):
             deployment.config.write_text(plain + text)
-            async with asyncio.timeout(20):
+            async with asyncio.timeout(TIMEOUT):
                 while not broker.server.status()["server"][counter]:
                     await asyncio.sleep(0.01)
     found = {entry["event"]: entry for entry in entries(broker)}
@@ -161,7 +162,7 @@ async def test_servers_behind_one_url_have_a_trail_each(
         running_broker(deployment, storage={"directory": tmp_path / "other"}) as other,
     ):
         url = f"{one.url},127.0.0.1:{other.port}"
-        async with asyncio.timeout(20):
+        async with asyncio.timeout(TIMEOUT):
             while len(read_witness(path).heads) < 2:  # each connection is to one of them, by chance
                 async with ciphermq.connect(url, identity=deployment.load("bob")):
                     pass

@@ -23,6 +23,7 @@ from ciphermq.audit.heads import AUDIT_HEADS, KeptHead, dump, keep_head, read_wi
 from ciphermq.audit.trail import AUDIT_BURST, Trail
 from ciphermq.audit.verify import Verdict, verify
 from ciphermq.errors import AuditError
+from support.waiting import TIMEOUT
 
 VECTORS = json.loads(Path(__file__).parents[1].joinpath("vectors/audit.json").read_text())
 BROKER = "cmq://localhost:7443"
@@ -381,13 +382,13 @@ def test_a_full_disk_costs_entries_and_says_so(
     monkeypatch.setattr(TrailFiles, "append", watched)
     trail = make_trail()
     trail.note("before")
-    assert tried.wait(10)
+    assert tried.wait(TIMEOUT)
     before = resource.getrlimit(resource.RLIMIT_FSIZE)
     resource.setrlimit(resource.RLIMIT_FSIZE, (300, before[1]))
     try:
         for _ in range(200):
             trail.note("meanwhile")
-        assert failed.wait(10)
+        assert failed.wait(TIMEOUT)
         for _ in range(200):
             trail.note("meanwhile")
         while not trail.stats()["failure"]:
@@ -417,7 +418,7 @@ def test_the_trail_goes_on_after_a_bug_and_counts_its_loss(make_trail, directory
     with monkeypatch.context() as patch:
         patch.setattr(trail._files, "append", fail)
         trail.note("meanwhile")
-        assert failed.wait(60)
+        assert failed.wait(TIMEOUT)
     trail.note("afterwards")
     assert closed(trail, directory).problems == []
     assert {"afterwards", "entries lost"} <= {line["event"] for line in lines(directory)}

@@ -15,8 +15,9 @@ from ciphermq.cli.main import run
 from ciphermq.cli.messages import grouping
 from support.machine.nowhere import NOWHERE
 from support.queues.background import background_broker
-from support.queues.broker import TIMEOUT, Broker
+from support.queues.broker import Broker
 from support.queues.deployment import Deployment, make_deployment
+from support.waiting import TIMEOUT
 
 _TEMPLATES: dict[tuple[tuple[str, ...], int], Deployment] = {}
 """One deployment for each list of clients and port."""

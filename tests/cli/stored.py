@@ -16,6 +16,7 @@ from ciphermq.cli.broker import serve
 from ciphermq.cli.main import run
 from ciphermq.server.catalog import AtRestKey, SqliteCatalog
 from ciphermq.server.journal import Journal
+from support.waiting import TIMEOUT
 
 
 class Writer:
@@ -43,7 +44,7 @@ class Writer:
         for number in range(count):
             lsn = self.journal.append(1, b"meta %d" % number, b"payload" * (size // 7))
         with self._moved:
-            assert self._moved.wait_for(lambda: self._durable >= lsn, 30)
+            assert self._moved.wait_for(lambda: self._durable >= lsn, TIMEOUT)
 
 
 def write_state(server_dir: Path) -> None:

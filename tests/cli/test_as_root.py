@@ -21,6 +21,7 @@ from ciphermq.server.storage.marker import INNER, Marker, write_marker
 from ciphermq.testing import TemporaryBroker
 from support.queues.broker import running_broker
 from support.queues.deployment import make_deployment
+from support.waiting import TIMEOUT
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="only root can give files away")
 
@@ -188,6 +189,6 @@ def test_the_first_process_ends_on_sigterm(tmp_path, free_port):
         try:
             assert any(b"waiting for the broker" in line for line in process.stderr)
             os.killpg(process.pid, signal.SIGTERM)
-            assert process.wait(60) == 128 + signal.SIGTERM
+            assert process.wait(TIMEOUT) == 128 + signal.SIGTERM
         finally:
             process.kill()

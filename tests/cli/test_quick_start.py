@@ -10,6 +10,7 @@ import typer
 from ciphermq.cli import commands
 from ciphermq.cli.main import make_app, run
 from ciphermq.testing import TemporaryBroker
+from support.waiting import TIMEOUT
 
 pytestmark = pytest.mark.extended
 
@@ -47,7 +48,7 @@ def test_send_loads_neither_the_server_nor_other_commands(tmp_path):
             capture_output=True,
             text=True,
             env={**os.environ, **broker.environment("alice")},
-            timeout=120,
+            timeout=TIMEOUT,
         )
     assert ended.returncode == 0, ended.stderr
 
@@ -63,4 +64,4 @@ def test_only_the_first_garbage_collection_is_postponed():
         "gc.collect(0)\n"
         "assert (gc.get_threshold(), gc.callbacks) == (usual, [])\n"
     )
-    subprocess.run([sys.executable, "-c", program, "--version"], check=True, timeout=120)
+    subprocess.run([sys.executable, "-c", program, "--version"], check=True, timeout=TIMEOUT)

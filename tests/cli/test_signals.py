@@ -23,6 +23,7 @@ from support.queues.broker import Broker
 from support.queues.deployment import Deployment
 from support.suite.parts import is_installed
 from support.user.terminal import Terminal
+from support.waiting import TIMEOUT, scaled
 
 __all__ = ["broker", "deployment"]
 
@@ -51,8 +52,8 @@ class Command:
         if number is not None:
             self.popen.send_signal(number)
             assert self.popen.stdin is not None
-            status = self.popen.wait(30)  # with its input still open
-        out, err = self.popen.communicate(timeout=30)
+            status = self.popen.wait(scaled(30))  # with its input still open
+        out, err = self.popen.communicate(timeout=scaled(30))
         return self.popen.returncode if number is None else status, out, err
 
 
@@ -94,7 +95,7 @@ def test_standard_input_is_sent(commands: list[Command], capsys: Capture) -> Non
     for words, lines in (["send", "bob", "-"], b"one\ntwo"), (["send", "bob"], b"three\n"):
         sender = Command(*words, "--json", identity="alice")
         commands.append(sender)
-        out, _ = sender.popen.communicate(lines, timeout=30)
+        out, _ = sender.popen.communicate(lines, timeout=TIMEOUT)
         assert json.loads(out)["confirmed"] == len(lines.splitlines())
     assert ready(capsys) == 3
 
@@ -139,7 +140,7 @@ def test_commands_that_start_before_the_broker_wait_for_it(
             assert where.encode() in said
             assert (b"60 s" in said) is (command is sender)
         server = CommandProcess("server", words, log=tmp_path / "log", environment=address)
-        out, err = sender.popen.communicate(b"hello\n", timeout=30)
+        out, err = sender.popen.communicate(b"hello\n", timeout=TIMEOUT)
         assert json.loads(out)["confirmed"] == 1
         (reached,) = err.splitlines(keepends=True)
         assert b"connected" in reached
@@ -173,7 +174,7 @@ def test_a_reader_that_leaves_ends_the_receiver(
     assert receiver.line() == b"0\n"
     assert receiver.popen.stdout is not None
     receiver.popen.stdout.close()
-    assert receiver.popen.wait(30) == 1
+    assert receiver.popen.wait(TIMEOUT) == 1
     assert receiver.popen.stderr is not None
     (said,) = receiver.popen.stderr.read().splitlines()
     assert b"went back to the queue" in said

@@ -19,7 +19,7 @@ from ciphermq.errors import UsageError
 from support.rabbit.rabbitmq import require_rabbitmq
 from support.sql.postgres import required_binaries
 from support.user.demo import processes_in, start
-from support.waiting import until
+from support.waiting import TIMEOUT, scaled, until
 
 pytestmark = pytest.mark.extended
 
@@ -38,7 +38,7 @@ def open_directory() -> Iterator[Path]:
 @pytest.mark.soak  # test_servers_on_rabbitmq.py and test_rabbitmq_killed_node.py have its kills
 def test_a_cluster_loses_nothing(open_directory: Path) -> None:
     process = start(open_directory, "--cluster", "--seconds", "0", "--json")
-    output, errors = process.communicate(timeout=220)
+    output, errors = process.communicate(timeout=scaled(220))
     assert process.returncode == 0, errors
     assert errors == ""
     found = json.loads(output)
@@ -54,7 +54,7 @@ def test_two_signals_while_a_cluster_starts_leave_nothing(open_directory: Path) 
     process.send_signal(signal.SIGINT)
     time.sleep(0.05)
     process.send_signal(signal.SIGINT)
-    process.communicate(timeout=120)
+    process.communicate(timeout=TIMEOUT)
     assert process.returncode == 130
     assert list(open_directory.iterdir()) == []
     until(lambda: not processes_in(open_directory), "the end of its processes")

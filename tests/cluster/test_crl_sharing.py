@@ -38,7 +38,7 @@ from support.queues.deployment import Deployment, make_deployment
 from support.queues.server_rig import Client, now_ms
 from support.security.odd_certificates import DAY_MS
 from support.sql.postgres import PASSWORD, USER, Postgres, pgbouncer, required_binaries
-from support.waiting import until_async
+from support.waiting import TIMEOUT, until_async
 
 pytestmark = pytest.mark.extended
 
@@ -143,7 +143,7 @@ class Fleet:
 
     async def until_stored(self, crl: RevocationList) -> None:
         query = f"SELECT der FROM {TABLE}"
-        async with asyncio.timeout(30):
+        async with asyncio.timeout(TIMEOUT):
             while await self.postgres.rows(query, self.name) != [(crl.der,)]:
                 await asyncio.sleep(0.02)
 
@@ -217,9 +217,7 @@ async def test_the_revocations_of_a_postdated_crl_count_at_the_other(fleet: Flee
     valid = other.status()
     fleet.revoke_alice()
     one.give(fleet.deployment.authority.issue_crl(now_ms=now_ms() + DAY_MS))
-    await until_async(
-        lambda: other.server._tls.verifier().revocation_lists[0].set_aside, seconds=30
-    )
+    await until_async(lambda: other.server._tls.verifier().revocation_lists[0].set_aside)
     with pytest.raises(CipherMQError):
         await (await other.client("alice")).ask(Ping)
     assert await (await other.client("bob")).ask(Ping) is None
@@ -232,9 +230,7 @@ async def test_the_revocations_count_that_a_server_with_a_fast_clock_shares(flee
     await fleet.until_stored(fleet.deployment.authority.revocation_list())
     fleet.revoke_alice()
     await fleet.store(fleet.deployment.authority.issue_crl(now_ms=now_ms() + DAY_MS).der)
-    await until_async(
-        lambda: server.server._tls.verifier().revocation_lists[0].set_aside, seconds=30
-    )
+    await until_async(lambda: server.server._tls.verifier().revocation_lists[0].set_aside)
     with pytest.raises(CipherMQError):
         await (await server.client("alice")).ask(Ping)
     assert await (await server.client("bob")).ask(Ping) is None
@@ -259,9 +255,7 @@ async def test_of_two_crls_with_one_number_the_revocations_of_both_are_shared(
         crls = (each.server._tls.verifier().revocation_lists[0] for each in servers)
         return {(crl.der, crl.serials) for crl in crls}
 
-    await until_async(
-        lambda: in_use() == {(ca.revocation_list().der, frozenset(serials))}, seconds=30
-    )
+    await until_async(lambda: in_use() == {(ca.revocation_list().der, frozenset(serials))})
 
 
 @pytest.mark.parametrize("days", [(1, 2, 3), (0, 1, 1), (-50, -51, 0)], ids=str)
@@ -280,9 +274,7 @@ async def test_the_revocations_of_many_crls_with_one_number_are_all_shared(
     servers.append(await fleet.add().start())
     for each in servers:
         tls = each.server._tls
-        await until_async(
-            lambda tls=tls: tls.verifier().revocation_lists[0].serials == {1, 2, 3}, seconds=30
-        )
+        await until_async(lambda tls=tls: tls.verifier().revocation_lists[0].serials == {1, 2, 3})
 
 
 async def test_a_server_that_leaves_the_database_keeps_the_newer_crl(fleet: Fleet) -> None:
@@ -344,12 +336,12 @@ async def test_a_server_whose_file_is_behind_still_loads_a_new_certificate(fleet
     await second.start()
     new = real.renew_server(deployment.made, deployment.authority, now_ms=now_ms())
     second.put("server.crt", new.public_bytes(Encoding.PEM))
-    await until_async(lambda: second.status("tls_reloads") == 1, seconds=30)
+    await until_async(lambda: second.status("tls_reloads") == 1)
     assert (await second.client("bob")).link.peer_certificate == new.public_bytes(Encoding.DER)
     await second.refuses_alice_only()
     # A file that goes back is still an error.
     first.give(old)
-    await until_async(lambda: first.status("tls_reloads_failed") == 1, seconds=30)
+    await until_async(lambda: first.status("tls_reloads_failed") == 1)
     assert first.status() == crl.number
 
 
@@ -378,7 +370,7 @@ async def test_a_crl_counts_although_it_cannot_be_cached(fleet: Fleet) -> None:
     with pytest.raises(CipherMQError):
         await second.client("alice")
     second.crl_cache.rmdir()
-    await until_async(second.crl_cache.is_file, seconds=30)
+    await until_async(second.crl_cache.is_file)
     assert pem.blocks("X509 CRL", second.crl_cache.read_bytes()) == (crl.der,)
 
 

@@ -35,14 +35,12 @@ from support.queues.broker import Broker
 from support.queues.deployment import Deployment, make_deployment
 from support.rabbit.rabbitmq import Vhost
 from support.sql.postgres import PASSWORD, USER, DatabaseLink, Postgres, database_link
-from support.waiting import until_async
+from support.waiting import TIMEOUT, until_async
 
 # The first test waits for RabbitMQ's start.
 pytestmark = [pytest.mark.timeout(500), pytest.mark.extended]
 
 GROUP = "alice/team"
-LONG = 180.0
-"""Seconds that nothing here takes."""
 
 
 class Site:
@@ -71,7 +69,7 @@ class Site:
         return broker
 
     async def join(self, name: str, at: Broker | None = None, **timeouts: float) -> Client:
-        limit = {"request_timeout": LONG, "send_timeout": LONG, **timeouts}
+        limit = {"request_timeout": TIMEOUT, "send_timeout": TIMEOUT, **timeouts}
         url, identity = (at or self.linked).url, self.deployment.load(name)
         return await self._stack.enter_async_context(connect(url, identity=identity, **limit))
 
@@ -112,7 +110,7 @@ async def site(tmp_path: Path, postgres: Postgres, vhost: Vhost) -> AsyncIterato
 
 
 async def texts(client: Client, queue: str | None, count: int) -> list[str]:
-    async with client.receiver(queue, limit=count, timeout=LONG) as messages:
+    async with client.receiver(queue, limit=count, timeout=TIMEOUT) as messages:
         return [message.text async for message in messages]
 
 
@@ -124,8 +122,8 @@ async def declare_as_at_each_start(bob: Client) -> None:
 
 
 async def ask_and_answer(alice: Client, bob: Client) -> str:
-    asking = asyncio.create_task(alice.request("bob", "?", timeout=LONG))
-    async with bob.receiver(limit=1, timeout=LONG) as messages:
+    asking = asyncio.create_task(alice.request("bob", "?", timeout=TIMEOUT))
+    async with bob.receiver(limit=1, timeout=TIMEOUT) as messages:
         async for message in messages:
             await message.reply("!")
     return (await asking).text
@@ -142,7 +140,7 @@ def kombu_round_trip(site: Site) -> Any:
             1, exchange=queue.exchange, routing_key="celery", declare=[queue]
         )
         with connection.SimpleQueue(queue) as tasks:
-            message = tasks.get(timeout=LONG)
+            message = tasks.get(timeout=TIMEOUT)
             message.ack()
             return message.payload
 
@@ -170,7 +168,7 @@ async def test_what_needs_nothing_new_goes_on_and_the_rest_waits(
         alice.declare_queue("new"),
         alice.groups.renew(GROUP),
         alice.sender("bob", queue="jobs").send(large),
-        bob.request("bob", "?", timeout=LONG),  # it needs a reply queue
+        bob.request("bob", "?", timeout=TIMEOUT),  # it needs a reply queue
     )
     to_nobody = asyncio.ensure_future(alice.sender("nobody").send("x"))
 
@@ -184,7 +182,7 @@ async def test_what_needs_nothing_new_goes_on_and_the_rest_waits(
     assert await asyncio.to_thread(kombu_round_trip, site) == 1
 
     await until_async(lambda: site.linked.catalog.stats()["available"] == 0)
-    sender = alice.sender("carol", timeout=LONG)
+    sender = alice.sender("carol", timeout=TIMEOUT)
     to_carol = await sender.post("x")
     await until_async(lambda: isinstance(sender.refusal, Unavailable))
     to_carol.cancel()
@@ -192,7 +190,7 @@ async def test_what_needs_nothing_new_goes_on_and_the_rest_waits(
     assert not to_nobody.done()
 
     site.restore(postgres.port)
-    async with bob.receiver(limit=1, timeout=LONG) as messages:
+    async with bob.receiver(limit=1, timeout=TIMEOUT) as messages:
         async for message in messages:
             await message.reply("!")
     await waiting

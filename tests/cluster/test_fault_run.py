@@ -18,6 +18,7 @@ from cluster.faults.steps import Step, read_steps
 from support.rabbit.rabbitmq import require_rabbitmq
 from support.sql.postgres import required_binaries
 from support.suite.soak import sized
+from support.waiting import scaled
 
 pytestmark = pytest.mark.extended
 
@@ -35,7 +36,7 @@ def run(*words: str) -> subprocess.CompletedProcess[str]:
         capture_output=True,
         text=True,
         check=False,
-        timeout=LONGEST_RUN,
+        timeout=scaled(LONGEST_RUN),
     )
 
 

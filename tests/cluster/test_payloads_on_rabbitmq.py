@@ -10,6 +10,7 @@ import pytest
 
 import ciphermq
 from cluster.helpers.cluster_servers import Servers
+from support.waiting import TIMEOUT
 
 pytestmark = pytest.mark.extended
 
@@ -37,14 +38,14 @@ async def test_a_payload_goes_on_at_the_other_server(servers: Servers, tmp_path:
         sending.cancel()
         await asyncio.wait([sending])
     confirmed.clear()
-    async with asyncio.timeout(60), servers.client("alice") as alice:
+    async with asyncio.timeout(TIMEOUT), servers.client("alice") as alice:
         await alice.sender("bob").send_file(tmp_path / "scan", progress=progress)
     assert confirmed[0] > 3 * MIB  # it went on where it was
     servers.running[1].kill()  # nothing is in the memory of a server
     await asyncio.to_thread(servers.start, 0)
     with ciphermq.Inbox(tmp_path / "inbox") as inbox:
         async with (
-            asyncio.timeout(60),
+            asyncio.timeout(TIMEOUT),
             servers.client("bob") as bob,
             bob.receiver(inbox=inbox, limit=1) as messages,
         ):

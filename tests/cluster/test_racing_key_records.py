@@ -9,6 +9,7 @@ import pytest
 from cluster.test_crl_sharing import Fleet
 from support.queues.deployment import make_deployment, now_ms
 from support.security.replaced_keys import change_key, key_of, signing_key
+from support.waiting import TIMEOUT
 
 pytestmark = pytest.mark.extended
 
@@ -46,7 +47,7 @@ async def test_the_later_key_wins_a_race_between_servers(
             has_written.set()
 
         monkeypatch.setattr(slow.catalog, "get_key", read_and_wait)
-        async with asyncio.timeout(60), asyncio.TaskGroup() as tasks:
+        async with asyncio.timeout(TIMEOUT), asyncio.TaskGroup() as tasks:
             tasks.create_task(slow.keys.put("bob", records.pop(held_up), now_ms()))
             tasks.create_task(overtake(*records.values()))
         for server in (slow, fast):

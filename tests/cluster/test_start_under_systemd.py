@@ -12,10 +12,9 @@ from ciphermq.testing.processes import CommandProcess, free_port
 from support.queues.deployment import make_deployment
 from support.sql.postgres import PASSWORD, USER, database_link
 from support.user.systemd import notification_socket
+from support.waiting import TIMEOUT
 
 pytestmark = pytest.mark.extended
-
-TIMEOUT = 90
 
 
 @pytest.fixture

@@ -10,6 +10,7 @@ import pytest
 
 from cluster.helpers.cluster_servers import Servers
 from support.queues.v1_clients import Lines, Place, connect
+from support.waiting import TIMEOUT
 
 pytestmark = [pytest.mark.needs("v1"), pytest.mark.extended]
 
@@ -33,7 +34,7 @@ async def client(servers: Servers, number: int, name: str = "alice") -> Lines:
 
 @pytest.mark.parametrize("servers", [ONE_X], indirect=True, ids=["one_x"])
 async def test_deduplication_and_acks_hold_at_the_other_server(servers: Servers) -> None:
-    async with asyncio.timeout(200):
+    async with asyncio.timeout(TIMEOUT):
         lines = await client(servers, 0)
         for command in "declare_queue q", "declare_exchange x", "bind q x k":
             assert "rror" not in await lines.ask(command)
@@ -58,7 +59,7 @@ async def test_deduplication_and_acks_hold_at_the_other_server(servers: Servers)
     "servers", [ONE_X | {"CIPHERMQ_ACCESS__ALLOW_ALL": "true"}], indirect=True, ids=["one_x"]
 )
 async def test_one_ack_settles_one_of_two_messages_with_the_same_id(servers: Servers) -> None:
-    async with asyncio.timeout(200):
+    async with asyncio.timeout(TIMEOUT):
         alice, bob = await client(servers, 0), await client(servers, 0, "bob")
         for command in "declare_queue q", "declare_exchange x", "bind q x k":
             assert "rror" not in await alice.ask(command)
@@ -78,7 +79,7 @@ FILE_OF_1_X = ONE_X | {"CIPHERMQ_SERVER__CONNECTION_TYPE": "tls"}
 
 @pytest.mark.parametrize("servers", [FILE_OF_1_X], indirect=True, ids=["one_x"])
 async def test_a_senders_queue_passes_to_its_receiver_at_every_server(servers: Servers) -> None:
-    async with asyncio.timeout(200):
+    async with asyncio.timeout(TIMEOUT):
         sender, elsewhere = await client(servers, 0, "bob"), await client(servers, 1, "bob")
         for command in "declare_queue q", "declare_exchange x", "bind q x k":
             assert "rror" not in await elsewhere.ask(command)

@@ -12,6 +12,7 @@ import weakref
 import pytest
 
 from ciphermq._common.process import debugger
+from support.waiting import TIMEOUT
 
 # Each finaliser lets the other threads run, and so return from the frames that are being read.
 BUSY_PROGRAM = """
@@ -54,7 +55,7 @@ os._exit(0 if len(finished) == 2 else 1)
 
 
 def test_reading_the_stacks_of_busy_threads_is_safe() -> None:
-    ended = subprocess.run([sys.executable, "-c", BUSY_PROGRAM], timeout=120, check=False)
+    ended = subprocess.run([sys.executable, "-c", BUSY_PROGRAM], timeout=TIMEOUT, check=False)
     assert ended.returncode == 0
 
 
@@ -95,7 +96,7 @@ def test_a_stop_lasts_while_the_developer_steps(tmp_path, commands: str, stopped
         input=commands.replace("; ", "\n") + "\n",
         capture_output=True,
         text=True,
-        timeout=120,
+        timeout=TIMEOUT,
         check=True,
     )
     assert ended.stderr.split() == stopped

@@ -11,6 +11,8 @@ from pathlib import Path
 
 import pytest
 
+from support.waiting import TIMEOUT
+
 pytestmark = pytest.mark.extended
 
 
@@ -23,10 +25,10 @@ def test_a_command_ends_with_the_process_that_runs_it(tmp_path: Path, number: in
         "module._outputs = lambda *given: print(flush=True) or wait(*given)\n"
         "module.fetch_secret(sys.argv[1], 'x')"
     )
-    words = [sys.executable, "-c", program, f"sleep 100 3>{pipe} | cat"]
+    words = [sys.executable, "-c", program, f"sleep 600 3>{pipe} | cat"]
     with subprocess.Popen(words, stdout=subprocess.PIPE) as process, pipe.open("rb") as reader:
         assert process.stdout is not None
         assert process.stdout.readline()  # it waits for the command
         process.send_signal(number)
-        assert select.select([reader], [], [], 60)[0]
+        assert select.select([reader], [], [], TIMEOUT)[0]
         assert reader.read() == b""  # no process has it open any more

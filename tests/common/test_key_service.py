@@ -15,6 +15,7 @@ from hypothesis import strategies as st
 from ciphermq._common import key_service
 from ciphermq._common.key_service import fetch_secret, from_environment
 from ciphermq.errors import KeyServiceFailed
+from support.waiting import TIMEOUT
 
 SECRET = "correct-horse"
 
@@ -78,7 +79,7 @@ def test_a_command_that_hangs_is_ended_with_its_pipeline(
     monkeypatch.setattr(key_service.clock, "source", Clock())
     with pytest.raises(KeyServiceFailed, match="did not end"):
         fetch_secret(f"(touch {started}; exec sleep 600) 3>{pipe} | cat", "x")
-    assert select.select([reader], [], [], 60)[0]
+    assert select.select([reader], [], [], TIMEOUT)[0]
     assert os.read(reader, 1) == b""  # no process has it open any more
     os.close(reader)
 

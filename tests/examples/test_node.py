@@ -19,6 +19,7 @@ import pytest
 
 from ciphermq.testing.processes import descendants, free_port
 from support.user.pages import ROOT, programs
+from support.waiting import TIMEOUT
 
 pytestmark = pytest.mark.extended
 
@@ -43,7 +44,7 @@ class Site:
         self.options = {"cwd": folder, "env": os.environ | variables}
 
     def run(self, command: str) -> None:
-        subprocess.run(shlex.split(command), check=True, timeout=60, **self.options)
+        subprocess.run(shlex.split(command), check=True, timeout=TIMEOUT, **self.options)
 
     def start(self, name: str) -> None:
         with (self.folder / f"{name}.log").open("w") as log:
@@ -62,13 +63,13 @@ class Site:
         return (self.folder / f"{name}.log").read_text()
 
     def until(self, condition: Callable[[], object]) -> None:
-        deadline = time.monotonic() + 45
+        deadline = time.monotonic() + TIMEOUT
         while not condition():
             assert time.monotonic() < deadline, "\n".join(map(self.log, self.running))
             time.sleep(0.01)
 
     def stored(self) -> list[tuple[str, str]]:
-        with closing(sqlite3.connect(self.folder / "hospital.db", timeout=30)) as database:
+        with closing(sqlite3.connect(self.folder / "hospital.db", timeout=TIMEOUT)) as database:
             return database.execute("SELECT id, patient FROM results ORDER BY rowid").fetchall()
 
     def wait_for_progress(self) -> None:
@@ -108,7 +109,7 @@ def test_each_result_takes_effect_once_and_in_order(site: Site) -> None:
     site.wait_for_progress()
     (sender,) = set(descendants(site.running["node"].pid)) - {site.running["node"].pid}
     os.kill(sender, signal.SIGKILL)
-    assert site.running["node"].wait(60) != 0
+    assert site.running["node"].wait(TIMEOUT) != 0
     site.start("node")
     for name in ("service", "broker", "receiver", "node"):
         site.wait_for_progress()

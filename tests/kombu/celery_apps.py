@@ -10,7 +10,9 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from kombu_connections import SOON, wait_until
+from kombu_connections import wait_until
+
+from support.waiting import TIMEOUT
 
 TASKS = """
 import os, time
@@ -137,4 +139,4 @@ def application(directory: Path, url: str) -> Iterator[Application]:
             if process.poll() is None:
                 with suppress(ProcessLookupError):
                     os.killpg(process.pid, signal.SIGKILL)
-            process.wait(SOON)
+            process.wait(TIMEOUT)

@@ -7,10 +7,10 @@ from collections.abc import Callable
 from typing import Any
 
 from kombu import Connection, Consumer, Queue
+from support.waiting import TIMEOUT
 
 Connect = Callable[..., Connection]
 ACCEPT = ["json", "application/data", "text/plain"]
-SOON = 60.0
 
 
 def drained(connection: Connection, *queues: Queue, count: int, **options: Any) -> list[Any]:
@@ -23,7 +23,7 @@ def drained(connection: Connection, *queues: Queue, count: int, **options: Any) 
 
     with Consumer(connection, list(queues), callbacks=[take], accept=ACCEPT, **options):
         while len(found) < count:
-            connection.drain_events(timeout=SOON)
+            connection.drain_events(timeout=TIMEOUT)
     return found
 
 
@@ -31,7 +31,7 @@ def wait_until(
     condition: Callable[[], object], explain: Callable[[], str] = str, pause: float = 0.01
 ) -> None:
     """Fail the test, with what `explain` returns, unless `condition` becomes true."""
-    deadline = time.monotonic() + SOON
+    deadline = time.monotonic() + TIMEOUT
     while not condition():
         assert time.monotonic() < deadline, explain()
         time.sleep(pause)

@@ -18,6 +18,7 @@ from support.queues.broker import Broker
 from support.queues.deployment import make_deployment
 from support.queues.engines import Engine
 from support.user.pages import blocks
+from support.waiting import TIMEOUT
 
 pytestmark = [
     pytest.mark.both_engines,
@@ -27,7 +28,6 @@ pytestmark = [
 ]
 
 SECRET = "the argument that nobody else may read"
-SOON = 180.0
 
 TASKS, CALLS = blocks("extensions/celery", "python", "Use CipherMQ as Celery's broker")
 
@@ -125,7 +125,7 @@ class Workers:
         return (self.directory / f"{name}.log").read_text()
 
     def until(self, condition: Callable[[], bool]) -> None:
-        deadline = time.monotonic() + SOON
+        deadline = time.monotonic() + TIMEOUT
         while not condition():
             assert time.monotonic() < deadline, self.log("first")
             time.sleep(0.02)
@@ -161,7 +161,7 @@ def test_no_task_is_lost_with_its_worker(workers: Workers, tmp_path: Path) -> No
     os.kill(int(workers.begun(3, second)[-1][1]), signal.SIGKILL)
     workers.begun(10)
     workers.kill(first)
-    said, _ = client.communicate(timeout=SOON)
+    said, _ = client.communicate(timeout=TIMEOUT)
     assert said.splitlines() == [
         "7 chairs, packed at try 1",
         "1 desk, packed at try 3",
@@ -174,7 +174,7 @@ def test_no_task_is_lost_with_its_worker(workers: Workers, tmp_path: Path) -> No
     assert done == {*map(str, range(20)), "bill-0", "bill-1", "bill-2"}
     assert len(workers.begun(20)) > 20  # what was killed has begun again
     second.send_signal(signal.SIGTERM)
-    assert second.wait(SOON) == 0
+    assert second.wait(TIMEOUT) == 0
     stored = workers.broker.stored()
     assert b"bills" in stored
     assert SECRET.encode() not in stored

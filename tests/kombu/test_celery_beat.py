@@ -8,10 +8,11 @@ from pathlib import Path
 
 import pytest
 from celery_apps import Application, application
-from kombu_connections import SOON, wait_until
+from kombu_connections import wait_until
 
 from ciphermq.testing import TemporaryBroker
 from support.user.pages import programs
+from support.waiting import TIMEOUT
 
 pytestmark = pytest.mark.extended
 
@@ -66,4 +67,4 @@ def test_scheduled_tasks_wait_for_a_worker_and_resume_after_an_outage(
     shop.wait_for("worker", f"[{next_sent(shop)}] succeeded")
 
     beat.terminate()
-    assert beat.wait(SOON) == 0, shop.log("beat")
+    assert beat.wait(TIMEOUT) == 0, shop.log("beat")

@@ -20,7 +20,6 @@ from celery.app.trace import build_tracer
 from celery.concurrency.solo import TaskPool
 from celery.exceptions import TimeLimitExceeded
 from celery.utils.imports import symbol_by_name
-from kombu_connections import SOON
 from sqlalchemy import create_engine, orm, text
 
 from ciphermq import PostgresInbox, PostgresOutbox
@@ -32,6 +31,7 @@ from ciphermq.testing import TemporaryBroker
 from ciphermq.testing.processes import free_port
 from kombu import Exchange
 from support.sql.databases import Database, url_of
+from support.waiting import TIMEOUT
 
 pytestmark = pytest.mark.extended
 
@@ -86,7 +86,7 @@ class Shop:
         """Commit the caller's transaction, relay the Outbox, and fetch a message or None."""
         self.session.commit()
         if self.outbox.promised:
-            self.client.drain(self.outbox, limit=SOON)
+            self.client.drain(self.outbox, limit=TIMEOUT)
         return self.queue.queue.get(no_ack=True, accept={"application/json"})
 
     def run(self, message: Any) -> str:
@@ -204,8 +204,8 @@ def test_only_a_transactional_successor_asks_for_a_receipt(shop: Shop) -> None:
     assert asking == [(0,), (1,), (0,)]
     with outbox, shop.client.relay(outbox) as relay:
         for _ in asking:
-            shop.queue.get(timeout=SOON).ack()
-        relay.drained(SOON)
+            shop.queue.get(timeout=TIMEOUT).ack()
+        relay.drained(TIMEOUT)
         assert (outbox.promised, outbox.failed()) == (0, [])
 
 

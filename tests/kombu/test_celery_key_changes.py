@@ -11,10 +11,10 @@ from pathlib import Path
 import pytest
 
 from support.key_changes.conformance import KeyChangeConformance
-from support.key_changes.holder import TIMEOUT, NotSent
+from support.key_changes.holder import NotSent
 from support.key_changes.with_broker import WithBroker
 from support.suite import preloading
-from support.waiting import until
+from support.waiting import TIMEOUT, until
 
 pytestmark = pytest.mark.extended
 
@@ -54,7 +54,7 @@ class CeleryProgram:
                 text=True,
             )
         holder.stack.callback(self._kill)
-        until(lambda: " ready." in self._read("worker.log"), "it is ready", seconds=TIMEOUT)
+        until(lambda: " ready." in self._read("worker.log"), "it is ready")
 
     def _read(self, file: str) -> str:
         assert self._process.poll() is None, self._log.read_text()[-3000:]
@@ -63,7 +63,7 @@ class CeleryProgram:
     def send(self, to: str, text: str) -> None:
         earlier = self._read("answers")
         print(to, text, file=self._process.stdin, flush=True)
-        until(lambda: self._read("answers") != earlier, "the task is called", seconds=TIMEOUT)
+        until(lambda: self._read("answers") != earlier, "the task is called")
         if (answer := self._read("answers").splitlines()[-1]) != "sent":
             raise NotSent(answer)
 

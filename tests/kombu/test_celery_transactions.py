@@ -14,7 +14,7 @@ import psycopg
 import pytest
 from celery import Celery
 from celery_apps import Application, application
-from kombu_connections import SOON, wait_until
+from kombu_connections import wait_until
 
 from ciphermq import PostgresOutbox, Receipts
 from ciphermq.errors import BatchTooLarge, UsageError
@@ -24,6 +24,7 @@ from ciphermq.testing import TemporaryBroker
 from kombu import Connection
 from support.sql.databases import Database, django_settings, url_of
 from support.user.pages import programs
+from support.waiting import TIMEOUT
 
 pytestmark = [pytest.mark.slow, pytest.mark.extended]
 
@@ -382,8 +383,8 @@ def test_a_task_arrives_under_its_prefix_with_an_origin_that_its_sender_cannot_c
         with note.app.producer_or_acquire() as producer:  # as `celery beat` calls it
             note.apply_async(["periodic"], queue="notes", producer=producer)
         assert note.outbox.promised == 2
-        temporary.connect_sync("shop").drain(note.outbox, limit=SOON)
-        message = queue.get(timeout=SOON)
+        temporary.connect_sync("shop").drain(note.outbox, limit=TIMEOUT)
+        message = queue.get(timeout=TIMEOUT)
     assert (message.headers["id"], message.payload[0]) == (sent.id, ["hello"])
     origin, _ = json.loads(message.properties[celery_hooks.ORIGIN])
     assert (origin["sender"], origin["queue"]) == ("shop", "eu.notes")
@@ -404,9 +405,9 @@ def test_a_task_that_is_sent_again_while_it_runs_leaves_no_copy_at_the_broker(
         with connection.transaction():
             note.apply_async(["slow"], queue="slow")
         with shop.relay(outbox) as relay:
-            message = queue.get(timeout=SOON)
+            message = queue.get(timeout=TIMEOUT)
             wait_until(lambda: relay.confirmed > 1, pause=0.1)
             message.ack()
-            relay.drained(SOON)
+            relay.drained(TIMEOUT)
         assert outbox.promised == 0
         wait_until(lambda: not any(v for k, v in queue_row().items() if k.startswith("messages")))

@@ -10,11 +10,12 @@ import pytest
 from celery import Celery
 from celery_apps import Application, application
 from kombu.exceptions import ChannelError
-from kombu_connections import SOON, Connect, wait_until
+from kombu_connections import Connect, wait_until
 
 from support.queues.broker import Broker
 from support.user.pages import blocks
 from support.user.systemd import verified
+from support.waiting import TIMEOUT
 
 pytestmark = pytest.mark.extended
 
@@ -38,7 +39,7 @@ def test_each_pool_runs_tasks_and_finishes_them_in_a_warm_shutdown(
 ) -> None:
     early = app.send_task("tasks.add", [1, 2])
     worker = shop.worker("w", "-P", pool, "-c", "2", "--without-mingle", "--task-events")
-    assert early.get(timeout=SOON) == 3
+    assert early.get(timeout=TIMEOUT) == 3
     # A green pool begins to listen for commands after the worker is ready.
     wait_until(lambda: app.control.ping(timeout=1, limit=1))
 
@@ -55,7 +56,7 @@ def test_each_pool_runs_tasks_and_finishes_them_in_a_warm_shutdown(
     worker.terminate()
     shop.wait_for("w", "Warm shutdown")
     (shop.directory / f"{pool}-may-end").touch()
-    assert held.get(timeout=SOON) == pool
+    assert held.get(timeout=TIMEOUT) == pool
     shop.check_clean_end("w", worker)
     with app.connection_for_read() as connection, pytest.raises(ChannelError):
         connection.default_channel.queue_declare("celery@w.celery.pidbox", passive=True)
@@ -86,7 +87,7 @@ def test_the_manuals_unit_is_valid_and_its_command_runs_a_worker(
     worker.terminate()
     shop.wait_for("w", "Warm shutdown")
     (shop.directory / "unit-may-end").touch()
-    assert held.get(timeout=SOON) == "unit"
+    assert held.get(timeout=TIMEOUT) == "unit"
     shop.check_clean_end("w", worker)
 
 
@@ -96,7 +97,7 @@ def test_a_revoked_task_does_not_run_after_a_rolling_deployment(
     old = shop.worker("old", "-P", "solo", "--without-mingle")
     # No worker has this task, as with one whose countdown has not ended.
     task = app.send_task("tasks.note", ["charged"], queue="later")
-    assert app.control.revoke(task.id, reply=True, timeout=SOON, limit=1)
+    assert app.control.revoke(task.id, reply=True, timeout=TIMEOUT, limit=1)
     new = shop.worker("new", "-P", "solo")
     # A starting worker waits a second for the others, which is too short on a busy machine.
     for _ in range(5):

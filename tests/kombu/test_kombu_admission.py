@@ -10,7 +10,7 @@ from typing import Any
 
 import msgspec
 import pytest
-from kombu_connections import SOON, Connect, drained, wait_until
+from kombu_connections import Connect, drained, wait_until
 
 from ciphermq import Outbox, Receipts, sync
 from ciphermq._common import limits
@@ -22,6 +22,7 @@ from ciphermq.server.sessions.consuming import ConsumerHandler
 from kombu import Connection, Consumer, Exchange, Producer, Queue
 from support.queues.broker import Broker
 from support.queues.deployment import Deployment
+from support.waiting import TIMEOUT
 
 pytestmark = pytest.mark.extended
 
@@ -329,7 +330,7 @@ def test_the_same_id_from_another_sender_is_another_message(
             with sync.connect(broker.url, identity=deployment.identity(name)) as client:
                 sent = client.sender("shop", queue=f"{prefix}.q").send(OURS + name.encode())
             assert sent == ids.message_id(batch_id, 0)
-            connection.drain_events(timeout=SOON)
+            connection.drain_events(timeout=TIMEOUT)
             if first_is_acked:
                 held[-1].ack()
     assert [message.body for message in held] == [b"bob", b"shop"]

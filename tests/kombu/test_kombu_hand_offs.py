@@ -7,11 +7,12 @@ from unittest import mock
 from uuid import NAMESPACE_OID, uuid3
 
 import pytest
-from kombu_connections import SOON, Connect, wait_until
+from kombu_connections import Connect, wait_until
 
 from ciphermq._common import limits
 from ciphermq.client.sync.loop import called
 from kombu import Consumer, Message, Producer, Queue
+from support.waiting import TIMEOUT
 
 pytestmark = pytest.mark.extended
 
@@ -54,7 +55,7 @@ def test_results_go_on_beyond_the_first_credit(
         for number in range(20):
             Producer(connection).publish(number, routing_key=queue.name, delivery_mode=1)
         while len(got) < 20:
-            connection.drain_events(timeout=SOON)
+            connection.drain_events(timeout=TIMEOUT)
     assert [message.payload for message in got] == list(range(20))
 
 
@@ -80,7 +81,7 @@ def test_an_ack_wakes_nobody_while_no_message_waits(connect: Connect) -> None:
     got: list[Message] = []
     with Consumer(connection, [Queue("q")], on_message=got.append, prefetch_count=1):
         Producer(connection).publish(1, routing_key="q")
-        connection.drain_events(timeout=SOON)
+        connection.drain_events(timeout=TIMEOUT)
         link.run(called(link.wakeup.wait, 0))  # after the delivery's own wake-up
         got[0].ack()
         assert not link.run(called(link.wakeup.wait, 0))
@@ -99,7 +100,7 @@ def test_a_message_that_waits_for_the_prefetch_limit_wakes_the_application(
         got.append(queue(connection).get())
     with Consumer(connection, [queue], on_message=got.append, prefetch_count=2) as consumer:
         if not got:
-            connection.drain_events(timeout=SOON)
+            connection.drain_events(timeout=TIMEOUT)
         consumer.qos(prefetch_count=1)
         producer.publish(2, routing_key="q")
         wait_until(lambda: connection.transport.consumers[0].source.ready)
@@ -109,5 +110,5 @@ def test_a_message_that_waits_for_the_prefetch_limit_wakes_the_application(
         else:
             got[0].ack()
         assert link.run(called(link.wakeup.wait, 0))
-        connection.drain_events(timeout=SOON)
+        connection.drain_events(timeout=TIMEOUT)
     assert [message.payload for message in got] == [1, 2]

@@ -8,12 +8,13 @@ from typing import Any
 import pytest
 from celery import Celery
 from kombu.common import Broadcast
-from kombu_connections import SOON, Connect, drained, wait_until
+from kombu_connections import Connect, drained, wait_until
 
 from ciphermq.errors import AccessRefused, Unroutable, UsageError
 from kombu import Connection, Consumer, Exchange, Producer, Queue
 from support.queues.broker import Broker
 from support.queues.engines import client_only
+from support.waiting import TIMEOUT
 
 pytestmark = [pytest.mark.both_engines, pytest.mark.extended]
 
@@ -173,7 +174,7 @@ def test_a_busy_consumer_leaves_the_other_queues_to_others(
     queues = filled(busy, video=prefetch, mail=0, bills=0)
     with Consumer(busy, queues, on_message=held.append, prefetch_count=prefetch):
         while len(held) < prefetch:
-            busy.drain_events(timeout=SOON)
+            busy.drain_events(timeout=TIMEOUT)
         filled(busy, video=2, mail=2, bills=2)
         assert Counter(drained(connect(path=prefix), *queues, count=6)) == dict.fromkeys(
             ("video", "mail", "bills"), 2
@@ -182,7 +183,7 @@ def test_a_busy_consumer_leaves_the_other_queues_to_others(
         for name in ("bills", "mail", "video"):
             filled(busy, **{name: 1})
             held.pop().ack()
-            busy.drain_events(timeout=SOON)
+            busy.drain_events(timeout=TIMEOUT)
             assert held[-1].payload == name
     assert not [name for name in broker.engine.queue_names() if name.startswith(f"dead.{prefix}")]
 
@@ -191,7 +192,7 @@ def test_a_full_channel_asks_for_no_more(connect: Connect, broker: Broker) -> No
     connection = connect(path="paused")
     queues = filled(connection, first=1, second=0)
     with Consumer(connection, queues, on_message=lambda _: None, prefetch_count=1):
-        connection.drain_events(timeout=SOON)
+        connection.drain_events(timeout=TIMEOUT)
         filled(connection, second=3)
         broker.run(broker.reaches("paused.second", 3, 0))
         with pytest.raises(TimeoutError):

@@ -11,13 +11,14 @@ from typing import Any
 import pytest
 from celery import Celery
 from kombu.exceptions import OperationalError
-from kombu_connections import SOON, Connect, drained, wait_until
+from kombu_connections import Connect, drained, wait_until
 
 from ciphermq._common import limits
 from ciphermq.testing import TemporaryBroker
 from kombu import Connection, Consumer, Producer, Queue
 from support.garbage import collect_garbage
 from support.queues.broker import Broker
+from support.waiting import TIMEOUT
 
 
 def client_threads() -> set[threading.Thread]:
@@ -54,7 +55,7 @@ def test_a_connection_ends_without_the_others(connect: Connect, broker: Broker, 
         connection = staying.clone()
         Queue("own", exclusive=True)(connection).declare()
         Consumer(connection, [consumed], on_message=lambda _: None).consume()
-        connection.drain_events(timeout=SOON)
+        connection.drain_events(timeout=TIMEOUT)
         assert fetched(connection).get() is not None
         if end != "drop":
             getattr(connection, end)()
@@ -130,7 +131,7 @@ def test_a_thread_for_each_request_gets_its_result(
     def finish(result: Any, reply_to: str) -> bool:
         answer = {"task_id": result.id, "status": "SUCCESS", "result": result.id}
         Producer(worker).publish(answer, routing_key=reply_to)
-        return bool(result.get(timeout=SOON) == result.id)
+        return bool(result.get(timeout=TIMEOUT) == result.id)
 
     def in_new_thread(work: Callable[[], Any]) -> Any:
         with ThreadPoolExecutor(1) as pool:

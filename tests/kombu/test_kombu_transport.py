@@ -26,6 +26,7 @@ from support.queues.background import background_broker
 from support.queues.broker import Broker
 from support.queues.deployment import Deployment, make_deployment
 from support.queues.engines import client_only
+from support.waiting import TIMEOUT
 
 pytestmark = pytest.mark.both_engines
 
@@ -193,13 +194,13 @@ def test_prefetch_limits_deliveries_and_reject_requeues_or_dead_letters(
     held: list[Any] = []
     with Consumer(connection, [queue], on_message=held.append, prefetch_count=2) as consumer:
         while len(held) < 2:
-            connection.drain_events(timeout=60)
+            connection.drain_events(timeout=TIMEOUT)
         with pytest.raises(TimeoutError):
             connection.drain_events(timeout=0.1)
         held[0].reject()
         held[1].requeue()
         while len(held) < 5:  # the requeued one comes again, after a back-off
-            connection.drain_events(timeout=60)
+            connection.drain_events(timeout=TIMEOUT)
             if held[-1].payload != 1:
                 held[-1].ack()
         consumer.qos(prefetch_count=50)
@@ -226,7 +227,7 @@ def test_a_cancelled_consumer_keeps_only_what_it_delivered(
     held: list[Any] = []
     for _ in range(3):
         with Consumer(connection, [queue], on_message=held.append):
-            connection.drain_events(timeout=60)
+            connection.drain_events(timeout=TIMEOUT)
     others = drained(connect(path="cancelled"), queue, count=97)
     assert {*others, *(message.payload for message in held)} == {*range(100)}
     broker.run(broker.holds("cancelled.q", 0, 3))
@@ -250,7 +251,7 @@ def test_an_unacked_task_is_renewed(
     Producer(connection).publish("a", routing_key="q")
     held: list[Any] = []
     with Consumer(connection, [queue], on_message=held.append) as consumer:
-        connection.drain_events(timeout=60)
+        connection.drain_events(timeout=TIMEOUT)
         if cancelled:
             consumer.cancel()
         broker.run(broker.until(lambda broker: broker.counter("acks") >= 4))
@@ -289,7 +290,7 @@ def test_a_lost_connection_delivers_nothing_twice(
     held: list[Any] = []
     with Consumer(connection, [queue], on_message=held.append, prefetch_count=prefetch):
         while len(held) < 3:
-            connection.drain_events(timeout=60)
+            connection.drain_events(timeout=TIMEOUT)
 
         async def cut() -> None:
             broker.cut()
@@ -297,7 +298,7 @@ def test_a_lost_connection_delivers_nothing_twice(
         broker.run(cut())
         producer.publish(3, routing_key="q")
         while len(held) < 4:
-            connection.drain_events(timeout=60)
+            connection.drain_events(timeout=TIMEOUT)
         for message in held:
             message.ack()
         with pytest.raises(TimeoutError):
@@ -325,7 +326,7 @@ def test_a_message_that_the_broker_has_taken_back_is_not_passed_to_the_applicati
             first.drain_events(timeout=0)
         broker.run(broker.start())
         while len(got) < 5:
-            first.drain_events(timeout=60)
+            first.drain_events(timeout=TIMEOUT)
     others = drained(second, queue, count=15)
     assert sorted(others + [message.payload for message in got]) == list(range(20))
 

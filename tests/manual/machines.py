@@ -14,9 +14,9 @@ from ciphermq.cli.main import run
 from ciphermq.testing.processes import CommandProcess, free_port
 from support.user.pages import commands
 from support.user.systemd import USER, verified
+from support.waiting import TIMEOUT
 
 SET_UP = commands("operations/production", "On three machines", subsections=True)
-TIMEOUT = 120
 
 
 class Machines:

@@ -21,14 +21,14 @@ from typing import Final
 
 import psycopg
 import pytest
-from machines import TIMEOUT, Machines
+from machines import Machines
 
 from ciphermq.cli.main import run
 from ciphermq.testing.processes import CommandProcess, free_port
 from support.user.pages import commands
 from support.user.runbooks import fingerprint_in
 from support.user.systemd import USER
-from support.waiting import until
+from support.waiting import TIMEOUT, until
 
 pytestmark = pytest.mark.extended
 
@@ -120,7 +120,7 @@ class Server(Machines):
             return sorted(job for (job,) in connection.execute("SELECT job FROM effects"))
 
     def await_effects(self, *jobs: str) -> None:
-        until(lambda: set(jobs) <= set(self.effects()), f"{jobs} have run", seconds=TIMEOUT)
+        until(lambda: set(jobs) <= set(self.effects()), f"{jobs} have run")
         assert self.effects() == sorted(jobs)
 
     def queue(self, name: str = "billing") -> dict[str, int]:
@@ -141,7 +141,7 @@ class Server(Machines):
             status = self.run('ciphermq outbox status "$DATABASE_URL"')
             return set(re.findall(r"the certificate (\w+) is needed", status))
 
-        until(lambda: needed() <= {self.serials()[-1]}, "the re-encryption", seconds=TIMEOUT)
+        until(lambda: needed() <= {self.serials()[-1]}, "the re-encryption")
 
     def revoke_old_certificates(self) -> None:
         self.follow("Revoke the old certificates", SERIAL=self.serials()[-2])
@@ -162,7 +162,7 @@ def test_an_overlapping_deploy_on_a_platform_loses_no_job_and_no_dead_letter(
     old_value = server.export_first_value()
     relaying, standby = server.worker(old_value), server.worker(old_value)
     server.add(old_value, "before", "broken", "reminder")
-    until(server.dead_letters, "the rejection", seconds=TIMEOUT)
+    until(server.dead_letters, "the rejection")
 
     advice, _, exported = server.follow("On a platform")
     assert "dead letters" in advice
@@ -182,7 +182,7 @@ def test_an_overlapping_deploy_on_a_platform_loses_no_job_and_no_dead_letter(
         jobs = [f"later-{len(later) + number}" for number in range(5)]
         later += jobs
         server.add(value, *jobs)
-    until(lambda: "has a new key" in restarted.output, "a requeue", seconds=TIMEOUT)
+    until(lambda: "has a new key" in restarted.output, "a requeue")
     assert restarted.stop() == 0
     server.await_effects("before", *first, *later)
     for worker in (relaying, standby, restarted, new):
@@ -207,7 +207,7 @@ def test_a_change_on_one_server_loses_no_waiting_job(server: Server) -> None:
     server.await_effects("before")
     server.run("ciphermq queues pause billing")
     server.add(None, "waiting")
-    until(lambda: server.queue()["messages_ready"], "the job is at the broker", seconds=TIMEOUT)
+    until(lambda: server.queue()["messages_ready"], "the job is at the broker")
 
     *_, shown = server.follow("On one server")
     assert "restart ciphermq-billing" in (server.root / "systemctl").read_text()
@@ -230,7 +230,7 @@ def test_a_leaked_variable_costs_the_applications_own_waiting_jobs(server: Serve
     server.run("ciphermq queues pause billing")
     lost = server.add(leaked, "queued", "reminder")
     server.send_from_shop("from shop")
-    until(lambda: server.queue().get("messages_delayed"), "the jobs have left", seconds=TIMEOUT)
+    until(lambda: server.queue().get("messages_delayed"), "the jobs have left")
     assert worker.stop() == 0
 
     revoke, list_failed = commands(PAGE, "A leaked variable")
@@ -242,5 +242,5 @@ def test_a_leaked_variable_costs_the_applications_own_waiting_jobs(server: Serve
     server.add(new_value, "after")
 
     server.await_effects("from shop", "after")
-    until(lambda: all(job in server.run(list_failed) for job in lost), seconds=TIMEOUT)
+    until(lambda: all(job in server.run(list_failed) for job in lost))
     assert "sender-revoked" in server.run(list_failed)

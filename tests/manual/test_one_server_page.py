@@ -18,7 +18,7 @@ from pathlib import Path
 
 import httpx
 import pytest
-from machines import TIMEOUT, Machines
+from machines import Machines
 
 from ciphermq.cli.main import run
 from ciphermq.crypto.pki import dates
@@ -26,6 +26,7 @@ from ciphermq.identity.identity import Identity
 from ciphermq.testing.processes import CommandProcess, free_port
 from support.user.pages import commands, programs
 from support.user.systemd import USER, environment_of, verified
+from support.waiting import TIMEOUT
 
 PAGE = "operations/production"
 COMMANDS = commands(PAGE, "Install")

@@ -20,6 +20,7 @@ from support.queues.background import background_broker
 from support.queues.deployment import Deployment, make_deployment, now_ms
 from support.user import pages
 from support.user.pages import ROOT
+from support.waiting import TIMEOUT
 
 pytestmark = pytest.mark.extended
 
@@ -109,7 +110,7 @@ def test_a_broker_starts_once_its_loss_is_accepted(
         words = ["server", "--config", str(deployment.config)]
         broker = CommandProcess("broker", words, log=tmp_path / "broker.log", environment={})
         try:
-            broker.wait_for("ciphermq ready on", 120)
+            broker.wait_for("ciphermq ready on", TIMEOUT)
         finally:
             broker.kill()
 

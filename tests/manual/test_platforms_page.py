@@ -20,7 +20,7 @@ from pathlib import Path
 
 import httpx
 import pytest
-from machines import TIMEOUT, Machines
+from machines import Machines
 
 from ciphermq.crypto.pki.authority import CaDirectory
 from ciphermq.crypto.pki.dates import DAY_MS
@@ -32,7 +32,7 @@ from support.sql.databases import Database
 from support.suite.soak import sized
 from support.user.pages import commands, programs
 from support.user.systemd import USER
-from support.waiting import until
+from support.waiting import TIMEOUT, until
 
 __all__ = ["databases"]
 

@@ -5,11 +5,12 @@ from __future__ import annotations
 import re
 
 import pytest
-from machines import SET_UP, TIMEOUT, Machines, machines
+from machines import SET_UP, Machines, machines
 
 from ciphermq.cli.main import run
 from ciphermq.crypto.pki import dates
 from ciphermq.identity.identity import Identity
+from support.waiting import TIMEOUT
 
 pytestmark = pytest.mark.extended
 

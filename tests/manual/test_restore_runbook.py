@@ -20,7 +20,6 @@ from ciphermq import Message, Receipts, Service
 from ciphermq.cli.main import run
 from ciphermq.client.outbox.postgres import postgres_tables
 from ciphermq.testing import TemporaryBroker
-from support.queues.broker import TIMEOUT
 from support.sql.failover import Server
 from support.sql.postgres import required_binaries
 from support.user import runbooks
@@ -81,9 +80,7 @@ class Services:
             return [self.shop.send(db, order, to="billing", key=key) for order in orders]
 
     def done(self, sent: list[str]) -> None:
-        until(
-            lambda: {self.shop.state(each).status for each in sent} == {"done"}, seconds=3 * TIMEOUT
-        )
+        until(lambda: {self.shop.state(each).status for each in sent} == {"done"})
 
     def effects(self, name: str, arrange: Callable[..., list[str]] = sorted) -> str:
         connect = sqlite3.connect if self._server is None else psycopg.connect
@@ -156,7 +153,7 @@ def test_the_runbook_recovers_after_both_databases_are_restored(
     services.back_up("billing")
     sent += services.send("b", "c")
     services.done(sent)
-    until(lambda: services.effects("stock") == "abc", seconds=3 * TIMEOUT)
+    until(lambda: services.effects("stock") == "abc")
 
     services.stop("billing")
     services.restore("billing")
@@ -164,11 +161,9 @@ def test_the_runbook_recovers_after_both_databases_are_restored(
     assert services.effects("billing") == "a"
     services.do(resend)
     assert "3 messages" in capsys.readouterr().out
-    until(
-        lambda: services.do(status) or "billing" not in capsys.readouterr().out, seconds=3 * TIMEOUT
-    )
+    until(lambda: services.do(status) or "billing" not in capsys.readouterr().out)
     assert services.effects("billing") == "abc"
-    until(lambda: services.effects("stock") == "abbcc", seconds=3 * TIMEOUT)  # as the page warns
+    until(lambda: services.effects("stock") == "abbcc")  # as the page warns
 
     services.stop("shop")
     waiting = services.send("d")
@@ -190,7 +185,7 @@ def test_a_key_keeps_its_order(services: Services) -> None:
     services.done(sent := services.send(*"abc", key="k"))
     services.stop("billing")
     sent += services.send(*"de", key="k")
-    until(lambda: services.shop.state(sent[3]).status == "sent", seconds=3 * TIMEOUT)
+    until(lambda: services.shop.state(sent[3]).status == "sent")
     services.restore("billing")
     services.stop("shop")
     for command in steps:
@@ -215,14 +210,14 @@ def test_a_message_that_was_redriven_after_the_backup_is_redriven_again(
             return re.findall(r"[0-9a-f]{8}-[0-9a-f-]{27}", said[-1])
 
         said: list[str] = []
-        until(listed, seconds=3 * TIMEOUT)
+        until(listed)
         services.do(redrive.replace("ID", listed()[0]))
         services.done(sent)
         return said[-1]
 
     services.rejected.add("a")
     sent = services.send("a")
-    until(lambda: services.shop.state(sent[0]).status == "rejected", seconds=3 * TIMEOUT)
+    until(lambda: services.shop.state(sent[0]).status == "rejected")
     services.back_up("billing")
     services.rejected.clear()
     put_back()
@@ -231,9 +226,7 @@ def test_a_message_that_was_redriven_after_the_backup_is_redriven_again(
     services.start("billing")
     services.do(resend)
     capsys.readouterr()
-    until(
-        lambda: services.do(status) or "billing" not in capsys.readouterr().out, seconds=3 * TIMEOUT
-    )
+    until(lambda: services.do(status) or "billing" not in capsys.readouterr().out)
     assert services.effects("billing") == ""
     assert "rejected-before" in put_back()
     assert services.effects("billing") == "a"

@@ -18,7 +18,7 @@ from urllib.parse import urlsplit
 
 import pytest
 from cryptography.hazmat.primitives.serialization import Encoding
-from machines import SET_UP, TIMEOUT, Machines, machines
+from machines import SET_UP, Machines, machines
 
 from ciphermq import Identity, Service, deployment, sync
 from ciphermq._common import clock
@@ -34,7 +34,7 @@ from ciphermq.errors import (
 from ciphermq.identity import files
 from support.user import runbooks
 from support.user.runbooks import running
-from support.waiting import until
+from support.waiting import TIMEOUT, until
 
 __all__ = ["machines"]
 
@@ -239,7 +239,7 @@ def test_services_keep_their_databases_when_a_stolen_ca_is_replaced(
         shop = service("shop")
         with running(service("billing")), running(shop):
             sent = send(shop, text)
-            until(lambda: shop.state(sent).status == "done", seconds=TIMEOUT)
+            until(lambda: shop.state(sent).status == "done")
         return shop
 
     stranded = send(deliver("before"), "stranded")

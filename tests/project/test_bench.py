@@ -29,6 +29,7 @@ from ciphermq.errors import UsageError
 from support.security import softhsm
 from support.sql.postgres import required_binaries
 from support.user.bench_tables import assert_as_in_the_manual
+from support.waiting import TIMEOUT, scaled
 
 pytestmark = pytest.mark.extended
 with_nats = pytest.mark.skipif(
@@ -62,7 +63,7 @@ def running(
         if process.poll() is None:
             process.terminate()
             try:
-                process.communicate(timeout=15)
+                process.communicate(timeout=scaled(15))
             except subprocess.TimeoutExpired:
                 os.killpg(process.pid, signal.SIGKILL)
                 process.communicate()
@@ -70,7 +71,7 @@ def running(
 
 def bench(topic: str, messages: int, directory: Path, *words: str) -> dict[str, Any]:
     with running(topic, messages, directory, *words) as process:
-        said, complaints = process.communicate(timeout=200)
+        said, complaints = process.communicate(timeout=TIMEOUT)
     assert process.returncode == 0, complaints
     (line,) = said.splitlines()
     assert list(directory.iterdir()) == []
@@ -130,16 +131,16 @@ def test_a_benchmark_that_is_ended_leaves_nothing(
 ) -> None:
     topic, *more = words
     with running(topic, 1000, tmp_path, *more) as process:
-        deadline = time.monotonic() + 120
+        deadline = time.monotonic() + TIMEOUT
         while program not in "".join((started := children(process.pid)).values()):
             assert process.poll() is None
             assert time.monotonic() < deadline
             time.sleep(0.02)
         process.terminate()
-        process.communicate(timeout=30)
+        process.communicate(timeout=TIMEOUT)
     assert process.returncode == 128 + signal.SIGTERM
     # A control client that was just being started answers to nobody, and ends by itself.
-    deadline = time.monotonic() + 10
+    deadline = time.monotonic() + scaled(10)
     while left := {pid: each for pid, each in started.items() if Path(f"/proc/{pid}").exists()}:
         assert time.monotonic() < deadline, left
         time.sleep(0.02)
@@ -229,7 +230,7 @@ def test_the_peers_benchmark_measures_each_peer_or_says_why_not(
     work.mkdir()
     words = ("--peers", ",".join(names), "--sizes", "100", "--json", str(file))
     with running("peers", 50, work, *words, "--picture", str(picture)) as process:
-        table, complaints = process.communicate(timeout=200)
+        table, complaints = process.communicate(timeout=TIMEOUT)
     assert process.returncode == 0, complaints
     assert list(work.iterdir()) == []
     found = json.loads(file.read_text())
@@ -267,7 +268,7 @@ def test_the_everyday_benchmark_fills_each_row(
     work.mkdir()
     words = ("--peers", ",".join(names), "--rows", ",".join(rows), "--seconds", "0.1")
     with running("everyday", 1, work, *words, "--floor", "--json", str(file)) as process:
-        table, complaints = process.communicate(timeout=200)
+        table, complaints = process.communicate(timeout=TIMEOUT)
     assert process.returncode == 0, complaints
     assert list(work.iterdir()) == []
     found = json.loads(file.read_text())

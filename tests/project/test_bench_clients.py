@@ -9,6 +9,8 @@ from pathlib import Path
 
 import pytest
 
+from support.waiting import TIMEOUT
+
 ROOT = Path(__file__).resolve().parents[2]
 
 
@@ -20,7 +22,7 @@ def test_the_clients_benchmark_reports_every_metric_and_cleans_up(tmp_path: Path
         cwd=ROOT,
         capture_output=True,
         text=True,
-        timeout=100,
+        timeout=TIMEOUT,
         check=False,
     )
     assert done.returncode == 0, done.stderr

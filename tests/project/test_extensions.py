@@ -16,6 +16,7 @@ from ciphermq._common.installed import needing
 from ciphermq.errors import NotInstalled
 from support.machine.nowhere import NOWHERE, NOWHERE_PORT
 from support.suite.parts import BUILDS_ON, PACKAGE, TESTS
+from support.waiting import TIMEOUT
 from without import copy_without
 
 pytestmark = pytest.mark.extended
@@ -36,7 +37,7 @@ class Copy:
             stdin=subprocess.DEVNULL,
             capture_output=True,
             text=True,
-            timeout=200,
+            timeout=TIMEOUT,
             check=False,
         )
 

@@ -16,6 +16,8 @@ import threading
 
 import pytest
 
+from support.waiting import TIMEOUT
+
 DJANGO = """
 import threading
 import django
@@ -48,7 +50,7 @@ TestCase.tearDownClass()
 
 def test_djangos_names() -> None:
     """Django's settings can be configured only once, so this runs in a process of its own."""
-    subprocess.run([sys.executable, "-W", "error", "-c", DJANGO], check=True, timeout=100)
+    subprocess.run([sys.executable, "-W", "error", "-c", DJANGO], check=True, timeout=TIMEOUT)
 
 
 def test_flask_sqlalchemys_names() -> None:
@@ -109,4 +111,4 @@ def test_threadings_hook_runs_before_the_wait_for_threads() -> None:
         "import threading; exiting = threading.Event(); threading._register_atexit(exiting.set); "
         "threading.Thread(target=exiting.wait).start()"
     )
-    subprocess.run([sys.executable, "-c", program], check=True, timeout=100)
+    subprocess.run([sys.executable, "-c", program], check=True, timeout=TIMEOUT)

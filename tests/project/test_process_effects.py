@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from support.suite.parts import PACKAGE
+from support.waiting import TIMEOUT
 
 PAGE = Path(__file__).parents[2] / "docs/security/review.md"
 
@@ -108,7 +109,7 @@ def test_imports_leave_loggers_signals_and_threads_alone() -> None:
         " ".join(present.values()),
         " ".join(present),
     ]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=200, check=False)
+    done = subprocess.run(command, capture_output=True, text=True, timeout=TIMEOUT, check=False)
     assert done.returncode == 0, done.stderr
     assert json.loads(done.stdout) == {}, done.stdout
 

@@ -8,6 +8,7 @@ import sys
 import pytest
 
 from ciphermq.testing import TemporaryBroker
+from support.waiting import TIMEOUT
 
 pytestmark = pytest.mark.extended
 
@@ -45,7 +46,7 @@ def run(code: str, *arguments: str) -> subprocess.CompletedProcess[str]:
         [sys.executable, "-c", _WITHOUT_THE_REST + code, *arguments],
         capture_output=True,
         text=True,
-        timeout=60,
+        timeout=TIMEOUT,
         check=False,
     )
 

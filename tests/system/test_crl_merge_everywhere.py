@@ -33,6 +33,7 @@ from support.machine.mounts import project, secret_of
 from support.queues.deployment import Deployment, make_deployment, now_ms
 from support.security import odd_certificates as odd
 from support.security.self_renewal import ago, certificate_of
+from support.waiting import TIMEOUT
 
 # The CRL in use has number 5, is two days old, and revokes serial 1. The second revokes serial 2.
 # Its number, its age in days; whether it is used then, and which serials are revoked.
@@ -222,7 +223,7 @@ def greets(made: Deployment, context: ssl.SSLContext, how: str) -> bool:
     server.load_cert_chain(tls.cert_path, tls.key_path)
     server.num_tickets = 0
     near, far = socket.socketpair()
-    far.settimeout(30)
+    far.settimeout(TIMEOUT)
 
     def serve() -> bytes:
         with far, suppress(OSError), server.wrap_socket(far, server_side=True) as session:

@@ -17,6 +17,7 @@ from ciphermq._common import limits, system
 from ciphermq._common.system.posix import syncs
 from ciphermq.testing import processes
 from ciphermq.testing.processes import TemporaryDeployment
+from support.waiting import TIMEOUT
 
 pytestmark = pytest.mark.extended
 
@@ -33,7 +34,11 @@ def full_syncs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 def python(*words: object) -> subprocess.CompletedProcess[str]:
     return subprocess.run(
-        [sys.executable, *map(str, words)], capture_output=True, text=True, check=False, timeout=100
+        [sys.executable, *map(str, words)],
+        capture_output=True,
+        text=True,
+        check=False,
+        timeout=TIMEOUT,
     )
 
 

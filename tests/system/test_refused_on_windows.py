@@ -14,6 +14,8 @@ from pathlib import Path
 
 import pytest
 
+from support.waiting import TIMEOUT
+
 pytestmark = pytest.mark.needs("amqp", "cluster", "kombu", "proxy", "tables", "zmq")
 
 _TOKENS = "ciphermq.crypto.keystore.pkcs11"
@@ -115,7 +117,7 @@ def outcomes(tmp_path_factory: pytest.TempPathFactory) -> dict[str, object]:
         stdin=subprocess.DEVNULL,
         capture_output=True,
         text=True,
-        timeout=120,
+        timeout=TIMEOUT,
         check=False,
     )
     assert done.returncode == 0, done.stderr

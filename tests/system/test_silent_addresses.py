@@ -20,10 +20,11 @@ from support.machine.silence import silent
 from support.sql.catalog_kit import section
 from support.sql.databases import url_of
 from support.sql.postgres import shared_postgres
+from support.waiting import scaled
 
 pytestmark = pytest.mark.extended
 
-SOON = 8.0
+SOON = scaled(8)
 
 
 @pytest.fixture

@@ -18,6 +18,7 @@ from hypothesis import strategies as st
 from ciphermq.errors import TableError, TableFull, TableInUse, TableRefused, UsageError
 from ciphermq.tables import LAYOUTS, HashTable, create_table, hopscotch, open_table, read_table
 from ciphermq.tables.hashing import KeyHash
+from support.waiting import TIMEOUT
 
 HERE = Path(__file__).parent
 SECRET = bytes(range(16))
@@ -212,7 +213,7 @@ def test_a_table_is_refused_when_it_was_changed_after_its_checkpoint(stored: Pat
 @each_layout
 def test_a_writer_killed_at_any_step_leaves_nothing_half_done(layout: str, tmp_path: Path) -> None:
     command = [sys.executable, HERE / "killed_writer.py", layout, tmp_path / "table"]
-    said = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
+    said = subprocess.run(command, capture_output=True, text=True, timeout=TIMEOUT, check=False)
     assert said.returncode == 0, said.stderr
     kills, refused, opened = map(int, said.stdout.split())
     assert kills > 100

@@ -39,6 +39,7 @@ from ciphermq.protocol.cmq2.rules import MAX_FRAME
 from ciphermq.transport.options import LinkOptions
 from ciphermq.transport.tls_pump import TlsPump
 from support.security.certificates import Certificates
+from support.waiting import scaled
 
 QUICK = LinkOptions(frame_timeout=0.4, heartbeat=0.4, write_stall_timeout=0.4, linger=0.2)
 
@@ -65,7 +66,7 @@ class RawPeer:
 
     async def hear(self) -> bytes:
         """Everything until the server ends the connection."""
-        async with asyncio.timeout(20):
+        async with asyncio.timeout(scaled(20)):
             try:
                 return await self.reader.read(-1)
             except ConnectionError:
@@ -414,7 +415,7 @@ async def test_a_write_after_a_bad_record_does_not_hide_the_reason(
     asyncio.get_running_loop().set_exception_handler(lambda _, what: faults.append(what))
     pump = TlsPump(certificates.client("alice"), server_name="localhost")
     reader, writer = await asyncio.open_connection("127.0.0.1", server.port)
-    async with asyncio.timeout(30):
+    async with asyncio.timeout(scaled(30)):
         while not pump.handshake():
             writer.write(pump.outgoing())
             pump.receive(await reader.read(65_536))

@@ -13,6 +13,7 @@ import pytest
 from ciphermq.errors import ConfigError, ResourceLimit, TransportError
 from ciphermq.transport.listener import ConnectionAcceptor, TcpListener
 from support.security.certificates import Certificates
+from support.waiting import scaled
 
 
 async def test_a_port_in_use_is_a_config_error(server, certificates: Certificates) -> None:
@@ -107,7 +108,7 @@ async def test_aborted_connections_leave_nothing(server) -> None:
     for _ in range(20):
         _, writer = await asyncio.open_connection("127.0.0.1", server.port)
         writer.transport.abort()
-    async with asyncio.timeout(10):
+    async with asyncio.timeout(scaled(10)):
         while server.listener.counters["accepted"] < 20 or server.listener.connections:
             await asyncio.sleep(0.01)
     assert not server.listener._handshakes._tasks

@@ -21,7 +21,7 @@ from ciphermq.transport import handshakes
 from ciphermq.transport.client_hello import MAX_HELLO, is_incomplete
 from ciphermq.transport.options import LinkOptions
 from ciphermq.transport.tls_pump import TlsPump
-from support.waiting import until_async
+from support.waiting import TIMEOUT, until_async
 
 NO_TIMEOUT = LinkOptions(handshake_timeout=600, linger=600)
 """No peer is timed out during a test, so a client that connects has not waited for that."""
@@ -49,7 +49,7 @@ def peer() -> Iterator[Callable[..., socket.socket]]:
     made: list[socket.socket] = []
 
     def connect(port: int, data: bytes = b"", source: str = "127.0.0.1") -> socket.socket:
-        made.append(socket.create_connection(("127.0.0.1", port), 30, (source, 0)))
+        made.append(socket.create_connection(("127.0.0.1", port), TIMEOUT, (source, 0)))
         made[-1].sendall(data)
         made[-1].setblocking(False)
         return made[-1]
@@ -122,9 +122,7 @@ async def test_the_oldest_silent_peer_is_displaced_at_the_limit_on_connections(
     await server.dial("bob")
     assert server.listener.connections == 10
     assert server.listener.counters["displaced"] == 22
-    await until_async(
-        lambda: [is_closed(each) for each in silent] == [True] * 22 + [False] * 8, seconds=30
-    )
+    await until_async(lambda: [is_closed(each) for each in silent] == [True] * 22 + [False] * 8)
     assert first.link.open
     assert server.listener.acceptor.why_all_refused() is None
     assert not server.listener.acceptor.full("zmq:1"), "other listeners displace them too"
@@ -137,7 +135,7 @@ async def test_a_new_connection_is_not_displaced_before_it_could_speak(
     monkeypatch.setattr(handshakes, "GRACE_PER_PEER", 600)
     server = start(options=NO_TIMEOUT, max_connections=2)
     slow, *_ = (peer(server.port) for _ in range(10))
-    await until_async(lambda: server.listener.counters["accepted"] >= 2, seconds=30)
+    await until_async(lambda: server.listener.counters["accepted"] >= 2)
     slow.sendall(HELLO)
     assert await asyncio.get_running_loop().sock_recv(slow, 1) == HELLO[:1], "a ServerHello"
     assert server.listener.counters["refused"] == 0
@@ -150,12 +148,10 @@ async def test_peers_that_stall_after_their_client_hello_are_displaced(
     monkeypatch.setattr(limits, "MAX_HANDSHAKES", 3)
     server = start(options=NO_TIMEOUT)
     stalled = [peer(server.port, HELLO) for _ in range(3)]
-    await until_async(lambda: len(server.listener._handshakes._active) == 3, seconds=30)
+    await until_async(lambda: len(server.listener._handshakes._active) == 3)
     monkeypatch.setattr(handshakes, "STALL", 0.05)
     await server.dial("alice")
-    await until_async(
-        lambda: [is_closed(each) for each in stalled] == [True, False, False], seconds=30
-    )
+    await until_async(lambda: [is_closed(each) for each in stalled] == [True, False, False])
     counters = server.listener.counters
     assert (counters["displaced"], counters["refused"], counters["tls_failed"]) == (1, 1, 0)
 
@@ -168,12 +164,12 @@ async def test_one_host_with_many_handshakes_does_not_keep_another_waiting(
     server = start(options=NO_TIMEOUT)
     pending = server.listener._handshakes
     stalled = [peer(server.port, HELLO, "127.0.0.2") for _ in range(20)]
-    await until_async(lambda: len(list(pending._queued)) == 19, seconds=30)
+    await until_async(lambda: len(list(pending._queued)) == 19)
     alice = asyncio.create_task(server.dial("alice", options=NO_TIMEOUT))
-    await until_async(lambda: len(list(pending._queued)) == 20, seconds=30)
+    await until_async(lambda: len(list(pending._queued)) == 20)
     for each in stalled[:2]:
         each.close()
-    await until_async(alice.done, seconds=30)
+    await until_async(alice.done)
     assert alice.result().link.open
 
 
@@ -208,7 +204,7 @@ async def test_no_handshake_is_displaced_while_others_succeed(
     assert server.listener.acceptor.full("192.0.2.1:1")
     server.listener._handshakes._succeeded_at -= 601
     await server.dial("bob")
-    await until_async(lambda: is_closed(slow), seconds=30)
+    await until_async(lambda: is_closed(slow))
 
 
 async def test_every_stage_ends_with_the_timeout(
@@ -218,8 +214,8 @@ async def test_every_stage_ends_with_the_timeout(
     monkeypatch.setattr(limits, "MAX_HANDSHAKES", 1)
     server = start(options=LinkOptions(handshake_timeout=0.1))
     peers = [peer(server.port, data) for data in (*STARTS, HELLO, HELLO)]
-    await until_async(lambda: server.listener.counters["tls_failed"] == len(peers), seconds=30)
-    await until_async(lambda: all(map(is_closed, peers)), seconds=30)
+    await until_async(lambda: server.listener.counters["tls_failed"] == len(peers))
+    await until_async(lambda: all(map(is_closed, peers)))
     assert server.listener.connections == 0
 
 
@@ -236,7 +232,7 @@ async def test_a_timeout_just_as_the_handshake_begins_counts_as_a_failure(
     server = start(options=NO_TIMEOUT)
     peer(server.port, HELLO)
     counters = server.listener.counters
-    await until_async(lambda: counters["tls_failed"] + counters["probes"], seconds=30)
+    await until_async(lambda: counters["tls_failed"] + counters["probes"])
     assert counters["probes"] == 0
 
 
@@ -251,14 +247,13 @@ async def test_a_peer_that_resets_while_it_is_queued_leaves_nothing(
     server = start(options=NO_TIMEOUT)
     active, queued = peer(server.port, HELLO), peer(server.port, HELLO)
     await until_async(
-        lambda: server.listener._handshakes._active and server.listener._handshakes._queued,
-        seconds=30,
+        lambda: server.listener._handshakes._active and server.listener._handshakes._queued
     )
     queued.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
     queued.close()
     active.close()
     server.listener._handshakes._context = begun = Mock(return_value=server.certificates.server())
-    await until_async(lambda: server.listener.connections == 0, seconds=30)
+    await until_async(lambda: server.listener.connections == 0)
     await server.dial("alice")
     assert begun.call_count == 1, "only alice's handshake was begun"
     assert [each for each in caplog.records if each.name == "asyncio"] == []
@@ -285,8 +280,7 @@ async def test_silent_peers_do_not_cut_an_http_answer(peer: Callable[..., socket
         silent = [peer(server.port, b"GET /" * (number % 2)) for number in range(300)]
         assert await get("/health") == b"HTTP/1.1 200"
         await until_async(
-            lambda: sum(not is_closed(each) for each in silent) < limits.HTTP_CONNECTIONS,
-            seconds=30,
+            lambda: sum(not is_closed(each) for each in silent) < limits.HTTP_CONNECTIONS
         )
         go_on.set()
         assert await slow == b"HTTP/1.1 200"

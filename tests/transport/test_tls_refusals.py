@@ -29,6 +29,7 @@ from ciphermq.transport import tls
 from ciphermq.transport.address import parse_url
 from ciphermq.transport.options import LinkOptions
 from support.security.certificates import DAY_MS, Certificates
+from support.waiting import TIMEOUT, scaled
 
 Refusals = Callable[[], list[str]]
 
@@ -69,7 +70,7 @@ async def client_error(server, context: ssl.SSLContext, **changes) -> str:
 
 async def logged(refusals: Refusals, *words: str) -> str:
     """The one line that has all these words, and the peer's address."""
-    async with asyncio.timeout(10):
+    async with asyncio.timeout(TIMEOUT):
         while True:
             for line in refusals():
                 if line.startswith(REFUSALS) and all(
@@ -190,7 +191,7 @@ async def test_no_session_is_resumed(server, certificates) -> None:
 
     def connect(session: ssl.SSLSession | None) -> tuple[ssl.SSLSession | None, bool | None]:
         with (
-            socket.create_connection(("127.0.0.1", server.port), timeout=10) as plain,
+            socket.create_connection(("127.0.0.1", server.port), timeout=scaled(10)) as plain,
             context.wrap_socket(plain, server_hostname="localhost", session=session) as secure,
         ):
             secure.sendall(b"".join(encode(Hello())))
@@ -243,7 +244,7 @@ async def test_a_port_probe_is_no_error(server, caplog, sent: bytes) -> None:
         _, writer = await asyncio.open_connection("127.0.0.1", server.port)
         writer.write(sent)
         writer.close()
-    async with asyncio.timeout(10):
+    async with asyncio.timeout(scaled(10)):
         while server.listener.counters["probes"] < 3:
             await asyncio.sleep(0.01)
     assert {record.levelname for record in caplog.records} == {"DEBUG"}
@@ -253,7 +254,7 @@ async def test_a_port_probe_is_no_error(server, caplog, sent: bytes) -> None:
 async def test_a_peer_that_speaks_plain_tcp_is_refused(server, refusals, sent: bytes) -> None:
     reader, writer = await asyncio.open_connection("127.0.0.1", server.port)
     writer.write(sent)
-    async with asyncio.timeout(10):
+    async with asyncio.timeout(scaled(10)):
         await reader.read()
     writer.close()
     await logged(refusals, "plain TCP")
@@ -298,7 +299,7 @@ async def test_a_server_that_leaves_during_the_handshake_raises_tls_failed(serve
 async def test_a_silent_peer_times_out(start, refusals) -> None:
     server = start(options=LinkOptions(handshake_timeout=0.1))
     reader, writer = await asyncio.open_connection("127.0.0.1", server.port)
-    async with asyncio.timeout(10):
+    async with asyncio.timeout(scaled(10)):
         assert await reader.read() == b""
     writer.close()
     await logged(refusals, "0.1 s")

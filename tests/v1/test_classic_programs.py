@@ -16,7 +16,7 @@ import pytest
 from ciphermq.cli.main import run
 from support.queues.v1_clients import TLS_1_2, Binding, PipelinedSender, Place, Receiver, Sender
 from support.suite.soak import soak_only
-from support.waiting import until, until_async
+from support.waiting import TIMEOUT, until, until_async
 from v1.helpers.classic import EXCHANGE, KEY, QUEUE, ClassicDeployment
 from v1.helpers.v1_server import confirmed_acks, receiving, threaded_server, write_config
 
@@ -141,7 +141,7 @@ def test_each_message_is_kept_once_when_server_and_receiver_are_killed(
             receiver.kill()
             receiver = deployment.receiver("1.5")
             receiver.wait_for("Subscribed to queue")  # or the next kill could find nobody connected
-    assert sender.wait(120) == 0, sender.output[-2000:]
+    assert sender.wait(TIMEOUT) == 0, sender.output[-2000:]
     until(lambda: len(deployment.received("1.5")) >= 2000)
     receiver.wait_for("Connection lost")
     assert receiver.stop() == 0

@@ -33,6 +33,7 @@ from ciphermq.v1.protocol.codec import encode_reply
 from ciphermq.v1.protocol.messages import Command, ErrorReply, InvalidCommand, MessageReply, Reply
 from ciphermq.v1.seal import seal_message
 from support.queues.v1_clients import make_message
+from support.waiting import TIMEOUT
 from v1.helpers.classic import QUEUE, ClassicDeployment
 from v1.helpers.v1_certificates import make_certificates
 from v1.helpers.v1_little_server import LittleServer
@@ -139,14 +140,14 @@ class Run:
         try:
             yield
             self.program.stop()
-            async with asyncio.timeout(60):
+            async with asyncio.timeout(TIMEOUT):
                 await task
         finally:
             task.cancel()
             self.record.close()
 
     async def until(self, condition: Callable[[], bool]) -> None:
-        async with asyncio.timeout(60):
+        async with asyncio.timeout(TIMEOUT):
             while not condition():
                 await asyncio.sleep(0.005)
 

@@ -13,6 +13,7 @@ import pytest
 from support.sql.postgres import required_binaries
 from support.suite.soak import sized
 from support.user.pages import ROOT
+from support.waiting import scaled
 from v1.helpers import four_machines
 
 pytestmark = pytest.mark.extended
@@ -31,7 +32,7 @@ def test_each_line_arrives_once_or_is_reported_as_not_stored(tmp_path: Path) -> 
         capture_output=True,
         text=True,
         check=False,
-        timeout=560,
+        timeout=scaled(560),
     )
     if run.returncode == four_machines.UNSUPPORTED:
         pytest.skip(run.stdout.strip())

@@ -39,6 +39,7 @@ from support.queues.v1_clients import (
     encode,
     make_message,
 )
+from support.waiting import TIMEOUT
 
 pytestmark = pytest.mark.extended
 
@@ -110,7 +111,7 @@ async def test_what_1x_sends_is_read(
 ) -> None:
     bob = await prepare(deployment, broker, join, dialect=f'"{dialect}"')
     sender = await send(deployment, broker, version)
-    async with bob.receiver(limit=len(TEXTS), timeout=10) as messages:
+    async with bob.receiver(limit=len(TEXTS), timeout=TIMEOUT) as messages:
         found = [message async for message in messages]
     assert [message.text for message in found] == TEXTS
     assert {(message.sender, message.verified) for message in found} == {(None, False)}
@@ -127,7 +128,7 @@ async def test_both_kinds_come_from_one_queue(
     alice = await join("alice")
     await send(deployment, broker, texts=["from 1.x"])
     await alice.sender("bob").send(b"sealed")
-    async with bob.receiver(limit=2, timeout=10) as messages:
+    async with bob.receiver(limit=2, timeout=TIMEOUT) as messages:
         found = [(each.text, each.sender, each.verified) async for each in messages]
     assert found == [("from 1.x", None, False), ("sealed", "alice", True)]
 
@@ -139,7 +140,7 @@ async def test_senders_and_routes_refuse_an_unsigned_message(
     bob = await prepare(deployment, broker, join)
     await send(deployment, broker, texts=["from 1.x"])
     await alice_seals(deployment, broker)
-    async with bob.receiver(limit=1, timeout=20, **options) as messages:
+    async with bob.receiver(limit=1, timeout=TIMEOUT, **options) as messages:
         assert [each.sender async for each in messages] == ["alice"]
         assert messages.refused == 1
 
@@ -151,7 +152,7 @@ async def test_an_identity_that_has_not_enabled_it_takes_none(
     await register(deployment, broker, "bob", key)
     alice = await send(deployment, broker, texts=["from 1.x"])
     assert alice.sent
-    async with bob.receiver(timeout=10) as receiver:
+    async with bob.receiver(timeout=TIMEOUT) as receiver:
         task = receiver.next()
         await alice_seals(deployment, broker)
         message = await task
@@ -186,7 +187,7 @@ async def test_the_other_dialect_is_not_guessed(
     bob = await prepare(deployment, broker, join, dialect=f'"{dialect}"')
     await send(deployment, broker, version, ["from 1.x"])
     await alice_seals(deployment, broker)
-    async with bob.receiver(limit=1, timeout=10) as messages:
+    async with bob.receiver(limit=1, timeout=TIMEOUT) as messages:
         assert [message.payload async for message in messages] == [b"sealed"]
     (dead,) = await bob.peek("dead.bob")
     assert dead["dead"]["reason"] == reason
@@ -207,7 +208,7 @@ async def test_an_inbox_deduplicates_1x_messages(
         for sender in ("alice", "admin"):
             assert await publish(deployment, broker, sender, once) == f"ACK {once['message_id']}"
         await publish(deployment, broker, "alice", twice)
-        async with bob.receiver(inbox=inbox, limit=2, timeout=10) as messages:
+        async with bob.receiver(inbox=inbox, limit=2, timeout=TIMEOUT) as messages:
             found = []
             async for message in messages:
                 with inbox.transaction(message):
@@ -276,7 +277,7 @@ async def test_a_broker_that_crashes_stores_each_once(
     await broker.crash()
     posting = asyncio.gather(*(alice.v1.post("bob", f"number {n}") for n in range(10, 30)))
     await broker.start()
-    async with asyncio.timeout(30):
+    async with asyncio.timeout(TIMEOUT):
         sent = await asyncio.gather(*posted, *await posting)
     assert len(set(sent)) == 30
     assert broker.queue("bob") == (30, 0)
@@ -312,7 +313,7 @@ async def test_a_registered_key_reaches_1x_senders(
     await bob.register_key()
     await bob.v1.register_key()
     sender = await send(deployment, broker, texts=["from 1.x"])
-    async with bob.receiver(limit=1, timeout=10) as messages:
+    async with bob.receiver(limit=1, timeout=TIMEOUT) as messages:
         assert [each.headers["message_id"] async for each in messages] == list(sender.sent)
 
 
@@ -333,8 +334,8 @@ def test_the_blocking_client_exchanges_keys_and_messages(deployment: Deployment)
             assert alice.v1.public_key("alice") == key.public_key
             posted = alice.v1.post("alice", "first")
             sent = [alice.v1.send("alice", "second")]
-            sent.insert(0, posted.result(10))
-            with alice.receiver(limit=2, timeout=10) as messages:
+            sent.insert(0, posted.result(TIMEOUT))
+            with alice.receiver(limit=2, timeout=TIMEOUT) as messages:
                 found = [(each.headers["message_id"], each.text) for each in messages]
             assert found == list(zip(sent, ["first", "second"], strict=True))
 

@@ -14,6 +14,7 @@ from ciphermq.cli.main import run
 from ciphermq.v1.programs.acks import Acks
 from ciphermq.v1.protocol.messages import MessageReply
 from support.queues.v1_clients import Binding, Place, connect, make_message
+from support.waiting import TIMEOUT
 from v1.helpers.classic import EXCHANGE, KEY, QUEUE, ClassicDeployment
 from v1.helpers.v1_server import threaded_server, write_config
 
@@ -38,7 +39,7 @@ def talk(deployment: ClassicDeployment, lines: list[str], name: str = "sender_1"
     async def ask_all() -> list[str]:
         connection, replies = await connect(place), []
         await Binding(QUEUE, EXCHANGE, KEY).declare(connection)
-        async with asyncio.timeout(120):
+        async with asyncio.timeout(TIMEOUT):
             for line in lines:
                 while "with other content" in (reply := await connection.ask(line)):
                     await asyncio.sleep(WINDOW)

@@ -31,7 +31,7 @@ from support.queues.v1_clients import (
     open_message,
 )
 from support.security.certificates import Certificates
-from support.waiting import until_async
+from support.waiting import TIMEOUT, until_async
 from v1.helpers.v1_little_server import LittleServer
 from v1.helpers.v1_server import receiving
 
@@ -83,7 +83,13 @@ def place(
 def new_sender(place: Places, version: str) -> Sender:
     kind = PipelinedSender if version == "1.5" else Sender
     return kind(
-        place("sender_1"), "sender_1", "receiver_1", BINDING, version, pause=0.01, reply_timeout=120
+        place("sender_1"),
+        "sender_1",
+        "receiver_1",
+        BINDING,
+        version,
+        pause=0.01,
+        reply_timeout=TIMEOUT,
     )
 
 

@@ -24,7 +24,7 @@ from ciphermq.v1.keys import V1Key
 from support.queues.deployment import Deployment, make_deployment
 from support.queues.v1_clients import Binding, Place, Receiver, connect, make_message
 from support.sql.postgres import PASSWORD, USER, shared_postgres
-from support.waiting import until
+from support.waiting import TIMEOUT, until
 from v1.helpers.v1_server import threaded_server
 
 pytestmark = pytest.mark.extended
@@ -91,7 +91,7 @@ def receiving(receiver: Receiver) -> Iterator[None]:
         yield
     finally:
         loop.call_soon_threadsafe(task.cancel)
-        thread.join(30)
+        thread.join(TIMEOUT)
         loop.close()
 
 

@@ -18,6 +18,7 @@ from ciphermq.testing.processes import TemporaryDeployment, free_port
 from support.queues.v1_clients import Binding, PipelinedSender, Place, Receiver
 from support.sql.postgres import PASSWORD, USER, Postgres, required_binaries
 from support.suite.soak import sized
+from support.waiting import TIMEOUT
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300), pytest.mark.extended]
 
@@ -107,7 +108,7 @@ class Run:
     async def received(self, count: int) -> None:
         """Wait until `count` messages have arrived."""
         self._awaited, self._awaited_at = count, time.monotonic()
-        async with asyncio.timeout(120):
+        async with asyncio.timeout(TIMEOUT):
             while len(self.receiver.received) < count:
                 await asyncio.sleep(0.002)
 
@@ -131,7 +132,7 @@ class Run:
         """Kill and restart the database; messages must flow meanwhile, and rows be buffered."""
         self.postgres.kill()
         await self.received(until)
-        async with asyncio.timeout(120):
+        async with asyncio.timeout(TIMEOUT):
             while True:
                 catalog = await self.status()
                 if "away" in catalog["database"] and catalog["metadata_rows_waiting"]:
@@ -139,13 +140,13 @@ class Run:
                 await asyncio.sleep(0.1)
         assert catalog["metadata_rows_dropped"] == 0
         await asyncio.to_thread(self.postgres.start)
-        async with asyncio.timeout(120):
+        async with asyncio.timeout(TIMEOUT):
             while (await self.status())["database"] != "connected":
                 await asyncio.sleep(0.1)
 
     async def written(self) -> None:
         """Wait until no metadata is buffered."""
-        async with asyncio.timeout(120):
+        async with asyncio.timeout(TIMEOUT):
             while (await self.status())["metadata_rows_waiting"]:
                 await asyncio.sleep(0.1)
 
@@ -161,7 +162,7 @@ async def test_every_message_has_its_row_after_kills_of_postgresql_and_the_broke
         )
         run = Run(stage, postgres)
         receiving = asyncio.create_task(run.receiver.run())
-        async with asyncio.timeout(120):
+        async with asyncio.timeout(TIMEOUT):
             while "Subscribed to queue" not in run.receiver.heard:
                 await asyncio.sleep(0.002)
         sending = asyncio.create_task(run.sender.run(run.source()))
@@ -177,7 +178,7 @@ async def test_every_message_has_its_row_after_kills_of_postgresql_and_the_broke
         await sending
         await run.received(len(run.texts))
         await run.receiver.say("ack the-last-of-all")
-        async with asyncio.timeout(120):
+        async with asyncio.timeout(TIMEOUT):
             while "ACK_CONFIRMED the-last-of-all" not in run.receiver.heard:
                 await asyncio.sleep(0.002)
         await run.written()

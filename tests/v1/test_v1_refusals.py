@@ -10,9 +10,9 @@ from pathlib import Path
 
 import pytest
 
-from support.waiting import until
+from support.waiting import TIMEOUT, until
 from v1.helpers.v1_certificates import make_certificates
-from v1.helpers.v1_server import TIMEOUT, threaded_server, write_config
+from v1.helpers.v1_server import threaded_server, write_config
 
 pytestmark = pytest.mark.extended
 

@@ -12,6 +12,7 @@ from cryptography.hazmat.primitives.serialization import Encoding
 
 from ciphermq.v1.client_settings import ReceiverFile, load_client_file
 from ciphermq.v1.programs.peer import V1Peer
+from support.waiting import TIMEOUT
 from v1.helpers.classic import ClassicDeployment
 
 
@@ -43,7 +44,7 @@ async def test_a_1x_program_presents_its_current_certificate(tmp_path: Path) -> 
 
     async def presented(peer: V1Peer) -> bytes:
         line = await peer.connect(20)
-        async with asyncio.timeout(20):
+        async with asyncio.timeout(TIMEOUT):
             while not seen:
                 await asyncio.sleep(0.01)
         line.abort()

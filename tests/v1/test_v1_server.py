@@ -27,9 +27,9 @@ from support.queues.v1_clients import (
     Sender,
 )
 from support.suite.soak import sized
-from support.waiting import until_async
+from support.waiting import TIMEOUT, until_async
 from v1.helpers.v1_certificates import make_certificates
-from v1.helpers.v1_server import TIMEOUT, confirmed_acks, receiving, write_config
+from v1.helpers.v1_server import confirmed_acks, receiving, write_config
 
 pytestmark = [pytest.mark.timeout(500), pytest.mark.extended]
 

@@ -15,6 +15,7 @@ from ciphermq.cli.messages.run import load_service
 from ciphermq.errors import ConfigError
 from ciphermq.server.catalog.identity import read_sqlite
 from ciphermq.server.settings.loader import load_server_settings
+from support.waiting import TIMEOUT
 
 JOBS = """
 import signal, sys
@@ -54,7 +55,11 @@ def test_a_shares_server_is_not_the_host_of_its_uri() -> None:
 def test_manage_py_prints_any_character_and_takes_ctrl_break_for_sigterm(tmp_path: Path) -> None:
     (tmp_path / "jobs.py").write_text(JOBS)
     done = subprocess.run(
-        [sys.executable, "-c", MANAGE], cwd=tmp_path, capture_output=True, timeout=100, check=False
+        [sys.executable, "-c", MANAGE],
+        cwd=tmp_path,
+        capture_output=True,
+        timeout=TIMEOUT,
+        check=False,
     )
     assert done.stdout.decode().strip() == "done \u2713", done.stderr
     assert done.returncode == 7, done.stderr

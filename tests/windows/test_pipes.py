@@ -10,6 +10,7 @@ from pathlib import Path
 
 from ciphermq._common import textfile
 from ciphermq.testing import TemporaryBroker
+from support.waiting import TIMEOUT
 from windows.powershell import PowerShells
 
 FAILING = """
@@ -28,7 +29,7 @@ def command(*words: object, given: bytes = b"") -> bytes:
         [sys.executable, "-m", "ciphermq", *map(str, words)],
         input=given,
         capture_output=True,
-        timeout=100,
+        timeout=TIMEOUT,
         check=False,
     )
     assert done.returncode == 0, done.stderr
@@ -67,7 +68,7 @@ def test_an_invalid_argument_is_reported_unless_the_pipe_has_lost_its_reader() -
     def fail(output: int) -> tuple[int, bytes]:
         program = [sys.executable, "-c", FAILING]
         done = subprocess.run(
-            program, stdout=output, stderr=subprocess.PIPE, timeout=100, check=False
+            program, stdout=output, stderr=subprocess.PIPE, timeout=TIMEOUT, check=False
         )
         return done.returncode, done.stderr.strip()
 

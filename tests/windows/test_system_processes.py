@@ -20,6 +20,7 @@ from ciphermq._common.system.windows import processes
 from ciphermq.http.server import HttpServer, Request, Response
 from ciphermq.testing.processes import free_port
 from support.machine.consoles import OWN_CONSOLE, ask_to_stop
+from support.waiting import TIMEOUT, scaled
 
 WAITS_FOR_SIGTERM = """
 import asyncio, signal
@@ -91,7 +92,7 @@ def test_a_child_gets_sigterm_while_its_loop_is_idle() -> None:
 def test_a_child_gets_a_sigterm_that_was_sent_during_its_start(tmp_path: Path) -> None:
     with grouped(HOLDS_A_LOCK, tmp_path / "lock") as (child, group):
         group.terminate_leader()
-        assert child.wait(60) != 0
+        assert child.wait(TIMEOUT) != 0
 
 
 def test_a_killed_childs_lock_is_free_at_once(tmp_path: Path) -> None:
@@ -110,7 +111,8 @@ def test_a_child_ends_with_its_parent(tmp_path: Path) -> None:
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as parent:
         assert int(parent.stdout.readline())
         parent.kill()
-        assert parent.communicate(timeout=60)[0] == b""  # the child has the pipe open until it ends
+        # The child has the pipe open until it ends, which it does by itself after 200 seconds.
+        assert parent.communicate(timeout=scaled(60))[0] == b""
 
 
 def test_ctrl_c_interrupts_a_call_of_the_blocking_client() -> None:
@@ -119,7 +121,7 @@ def test_ctrl_c_interrupts_a_call_of_the_blocking_client() -> None:
         try:
             assert child.stdout.readline() == "ready\n"
             ask_to_stop(child)
-            assert child.communicate(timeout=60)[0] == "interrupted\n"
+            assert child.communicate(timeout=TIMEOUT)[0] == "interrupted\n"
         finally:
             child.kill()
 

@@ -14,6 +14,7 @@ from ciphermq import __version__, errors
 from ciphermq.cli.common import errors as cli_errors
 from ciphermq.cli.common.errors import ending, exit_status
 from ciphermq.cli.main import make_app, run
+from support.waiting import TIMEOUT
 
 
 def ended_by(error: BaseException, *, as_json: bool = False) -> int:
@@ -123,7 +124,7 @@ def test_the_version_option_prints_the_version(capsys: pytest.CaptureFixture[str
 def test_a_reader_that_leaves_early_causes_no_error_message() -> None:
     shell = f"{sys.executable} -m ciphermq --help | head -1; exit ${{PIPESTATUS[0]}}"
     ended = subprocess.run(
-        ["bash", "-c", shell], capture_output=True, text=True, env=os.environ, timeout=60
+        ["bash", "-c", shell], capture_output=True, text=True, env=os.environ, timeout=TIMEOUT
     )
     assert ended.returncode in (0, cli_errors.OTHER)
     assert ended.stderr == ""
@@ -140,7 +141,7 @@ def test_help_needs_nothing_heavy() -> None:
         "sys.exit(' '.join(heavy & set(sys.modules)) or 0)\n"
     )
     ended = subprocess.run(
-        [sys.executable, "-c", program], capture_output=True, text=True, timeout=60
+        [sys.executable, "-c", program], capture_output=True, text=True, timeout=TIMEOUT
     )
     assert ended.stderr == ""
     assert "Usage" in ended.stdout

@@ -18,7 +18,7 @@ from ciphermq.testing import processes
 from support.security import softhsm
 from support.suite.soak import sized
 from support.user.demo import processes_in, start
-from support.waiting import until
+from support.waiting import TIMEOUT, until
 
 COUNT = sized(3000, soak=20_000)
 MEMBERS = {
@@ -35,7 +35,7 @@ MEMBERS = {
 
 def test_the_demo_reports_no_loss_as_json_and_leaves_nothing(tmp_path: Path) -> None:
     process = start(tmp_path, "--messages", str(COUNT), "--json")
-    output, errors = process.communicate(timeout=200)
+    output, errors = process.communicate(timeout=TIMEOUT)
     assert process.returncode == 0, errors
     assert errors == ""
     found = json.loads(output)
@@ -54,7 +54,7 @@ def test_the_demo_runs_with_the_receivers_key_on_a_token(tmp_path: Path) -> None
     softhsm.require()
     kept = tmp_path / "kept"
     process = start(tmp_path, "--messages", str(COUNT), "--softhsm", "--json", "--keep", str(kept))
-    output, errors = process.communicate(timeout=200)
+    output, errors = process.communicate(timeout=TIMEOUT)
     assert process.returncode == 0, errors
     found = json.loads(output)
     assert found["sent"] == found["confirmed"] == found["received"] == COUNT
@@ -77,7 +77,7 @@ def test_the_demo_prints_a_table_and_can_keep_its_files(
 ) -> None:
     kept = tmp_path / "kept"
     process = start(tmp_path, "--messages", "500", "--no-kill", "--keep", str(kept))
-    output, errors = process.communicate(timeout=200)
+    output, errors = process.communicate(timeout=TIMEOUT)
     assert process.returncode == 0, errors
     for words in ("sent", "500", "lost", "equal", "ciphermq status"):
         assert words in output
@@ -101,7 +101,7 @@ def test_a_signal_in_the_middle_leaves_nothing(
     process = start(tmp_path)
     until(lambda: any(started in each for each in processes_in(tmp_path)), started)
     process.send_signal(number)
-    process.communicate(timeout=200)
+    process.communicate(timeout=TIMEOUT)
     assert process.returncode == 130
     assert list(tmp_path.iterdir()) == []
     # The kernel kills a process that was still starting a moment later, so wait for that.
@@ -122,7 +122,7 @@ def test_a_killed_demo_leaves_no_process(tmp_path: Path) -> None:
     process = start(tmp_path)
     until(lambda: any(" receive " in each for each in processes_in(tmp_path)), "a receiver")
     process.kill()
-    process.communicate(timeout=200)
+    process.communicate(timeout=TIMEOUT)
     until(lambda: not processes_in(tmp_path), "the end of its processes")
 
 

@@ -19,7 +19,6 @@ from support.user.terminals import Terminals
 
 pytestmark = pytest.mark.extended
 
-WAIT = 120
 READY = "the service is ready"
 
 PLAIN = """
@@ -48,10 +47,10 @@ async def bill(order: dict, db):
 
 
 def stay_at_the_prompt(terminal: Terminal, seconds: int) -> None:
-    terminal.expect("(Pdb) ", WAIT)
+    terminal.expect("(Pdb) ")
     terminal.type(f"p __import__('time').sleep({seconds}) or order['id'] * 1111")
-    terminal.expect("1111", WAIT)
-    terminal.expect("(Pdb) ", WAIT)
+    terminal.expect("1111")
+    terminal.expect("(Pdb) ")
 
 
 @pytest.mark.parametrize(("kind", "seconds"), [("plain", 11), ("async", 3)])
@@ -66,15 +65,15 @@ def test_no_timeout_counts_under_run(request, tmp_path: Path, kind: str, seconds
         words = ("run", "billing", "--identity", broker.identity("billing"), "--url", broker.url)
         broker.run(shop := Service("shop", database="unused.db"), database=tmp_path / "shop.db")
         with Terminal(*words, cwd=tmp_path) as run:
-            run.expect(READY, WAIT)
+            run.expect(READY)
             place(shop, 1)
             stay_at_the_prompt(run, seconds)
             run.type("continue")
-            run.expect("billing has handled 1", WAIT)
+            run.expect("billing has handled 1")
             place(shop, 2)
-            run.expect("(Pdb) ", WAIT)
+            run.expect("(Pdb) ")
             run.type("p order")
-            run.expect("{'id': 2}", WAIT)  # and not the first order again
+            run.expect("{'id': 2}")  # and not the first order again
     assert " warning " not in run.output
 
 
@@ -84,11 +83,11 @@ def test_ctrl_c_at_the_prompt_leaves_the_terminal_usable(tmp_path: Path) -> None
         words = ("run", "billing", "--identity", broker.identity("billing"), "--url", broker.url)
         broker.run(shop := Service("shop", database="unused.db"), database=tmp_path / "shop.db")
         with Terminal(*words, cwd=tmp_path) as run:
-            run.expect(READY, WAIT)
+            run.expect(READY)
             place(shop, 1)
             stay_at_the_prompt(run, 1)
             os.write(run._ours, b"\x03")
-            assert run.wait(WAIT) == 0
+            assert run.wait() == 0
             assert termios.tcgetattr(run._ours)[3] & termios.ECHO
 
 
@@ -100,10 +99,10 @@ def developing(directory: Path, *names: str) -> Iterator[Terminal]:
     variables = {"CIPHERMQ_HTTP__ADDRESS": "", "NO_COLOR": "1"}
     with Terminal("dev", *names, "--port", free_port(), cwd=directory, env=variables) as dev:
         for _ in names:
-            dev.expect(READY, WAIT)
+            dev.expect(READY)
         yield dev
         os.write(dev._ours, b"\x03")
-        assert dev.wait(WAIT) == 0
+        assert dev.wait() == 0
 
 
 def send(directory: Path, to: str, number: int) -> None:
@@ -116,18 +115,18 @@ def test_a_restart_under_dev_waits_for_the_debugger(tmp_path: Path) -> None:
         send(tmp_path, "billing", 1)
         stay_at_the_prompt(dev, 0)
         (tmp_path / "billing.py").write_text(PLAIN.format(name="billing") + "\n")
-        dev.expect("when you leave the debugger", WAIT)
+        dev.expect("when you leave the debugger")
         dev.type("p __import__('time').sleep(12) or 6 * 7")  # longer than DEV_STOP_TIMEOUT
-        dev.expect("billing | 42", WAIT)
-        dev.expect("billing | (Pdb) ", WAIT)
+        dev.expect("billing | 42")
+        dev.expect("billing | (Pdb) ")
         dev.type("continue")
-        dev.expect("billing has handled 1", WAIT)
-        dev.expect(READY, WAIT)
+        dev.expect("billing has handled 1")
+        dev.expect(READY)
         send(tmp_path, "billing", 2)
-        dev.expect("(Pdb) ", WAIT)
+        dev.expect("(Pdb) ")
         # Ending `dev` at the prompt would kill the service, and the broker would warn of that.
         dev.type("continue")
-        dev.expect("billing has handled 2", WAIT)
+        dev.expect("billing has handled 2")
     assert " warning " not in dev.output
 
 
@@ -135,9 +134,9 @@ def test_each_line_goes_to_the_last_prompt_on_the_screen(tmp_path: Path) -> None
     with developing(tmp_path, "billing", "storage") as dev:
         for number, name in enumerate(["billing", "storage"]):
             send(tmp_path, name, number)
-            dev.expect(f"{name} | (Pdb) ", WAIT)
+            dev.expect(f"{name} | (Pdb) ")
         dev.type("continue")
-        dev.expect("storage has handled 1", WAIT)
-        dev.expect("billing | (Pdb) ", WAIT)
+        dev.expect("storage has handled 1")
+        dev.expect("billing | (Pdb) ")
         dev.type("continue")
-        dev.expect("billing has handled 0", WAIT)
+        dev.expect("billing has handled 0")

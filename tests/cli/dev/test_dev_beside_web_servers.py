@@ -10,6 +10,7 @@ import pytest
 
 from ciphermq.testing.processes import free_port
 from support.user.terminals import Terminals
+from support.waiting import TIMEOUT
 
 pytestmark = pytest.mark.extended
 
@@ -144,7 +145,7 @@ def test_the_order_of_a_view_gets_its_invoice(
 
     def is_ordered() -> bool:
         with suppress(httpx.ConnectError):
-            answer = httpx.post(f"http://127.0.0.1:{port}/order", trust_env=False, timeout=120)
+            answer = httpx.post(f"http://127.0.0.1:{port}/order", trust_env=False, timeout=TIMEOUT)
             assert answer.is_success, web.screen
             return True
         return False

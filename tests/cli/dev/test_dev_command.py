@@ -30,6 +30,7 @@ from ciphermq.server.storage.presence import is_server_absent, server_present
 from ciphermq.testing.processes import free_port
 from support.user.pages import ROOT
 from support.user.terminals import Terminal, Terminals
+from support.waiting import TIMEOUT
 
 pytestmark = pytest.mark.extended
 
@@ -108,7 +109,7 @@ def test_a_service_restarts_for_its_own_code_and_loses_no_message(terminals: Ter
     assert "CIPHERMQ_URL" in dev.output
     (link,) = re.findall(r"http://\S+", dev.output)
     page, token = link.split("#enter=")
-    with httpx.Client(base_url=page, trust_env=False, timeout=60) as browser:
+    with httpx.Client(base_url=page, trust_env=False, timeout=TIMEOUT) as browser:
         assert "<html" in browser.get("/").text
         headers = {"Origin": page.rstrip("/")}
         assert browser.post("/login", json={"token": token}, headers=headers).json()["key"]

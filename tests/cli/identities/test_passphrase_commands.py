@@ -27,6 +27,7 @@ from cli.stored import run_json
 from support.queues.deployment import Deployment, make_deployment, now_ms
 from support.user.pages import DOCS, blocks
 from support.user.terminal import Terminal
+from support.waiting import TIMEOUT
 
 Capture = pytest.CaptureFixture[str]
 FILES = ["--passphrase-file", "old", "--new-passphrase-file", "new"]
@@ -194,7 +195,7 @@ def test_the_new_passphrase_may_come_through_a_pipe(holders: dict[str, Holder], 
         capture_output=True,
         text=True,
         check=False,
-        timeout=60,
+        timeout=TIMEOUT,
     )
     assert (done.returncode, done.stderr) == (0, "")
     assert holder.opens_with("second")

@@ -23,6 +23,7 @@ from cli.live import copied_deployment
 from cli.stored import refused_start, run_json
 from support.queues.deployment import Deployment, make_deployment, now_ms
 from support.security.odd_certificates import DAY_MS
+from support.waiting import TIMEOUT
 
 Capture = pytest.CaptureFixture[str]
 
@@ -251,7 +252,7 @@ def test_nobody_else_issues_a_crl_while_one_is_distributed(deployment: Deploymen
         other.start()
         other.join(0.3)
         assert number(deployment) == newest.number
-    other.join(60)
+    other.join(TIMEOUT)
     assert number(deployment) == newest.number + 1
 
 

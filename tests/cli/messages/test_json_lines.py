@@ -21,6 +21,7 @@ from ciphermq.cli.main import run
 from ciphermq.cli.messages import json_outbox
 from ciphermq.cli.messages.json_lines import LONGEST_JSON_LINE
 from ciphermq.testing import TemporaryBroker
+from support.waiting import TIMEOUT
 
 pytestmark = pytest.mark.extended
 
@@ -168,7 +169,7 @@ def test_held_messages_stay_stored_and_the_next_run_sends_them(broker, send) -> 
     taken: list[Any] = []
     (bob := threading.Thread(target=lambda: taken.extend(take(broker, 6)), daemon=True)).start()
     assert send([], *OUTBOX)[0] == 0
-    bob.join(30)
+    bob.join(TIMEOUT)
     in_order = sorted((message.payload for message in taken), key=lambda payload: payload[0])
     assert in_order == [b"a0", b"a1", b"a2", b"b0", b"b1", b"b2"]
 
@@ -180,7 +181,7 @@ def test_a_full_outbox_holds_the_caller_up(broker, send, monkeypatch) -> None:
     monkeypatch.setattr(json_outbox, "warn", lambda _: bob.start())  # only once it is full
     status, answers, said = send([{"payload": "", "key": 1, "id": n} for n in range(8)], *OUTBOX)
     assert (status, len(answers)) == (0, 8), said
-    bob.join(30)
+    bob.join(TIMEOUT)
     assert [answer["id"] for answer in answers] == [message.id for message in taken]
 
 
@@ -212,7 +213,7 @@ def test_outcomes_are_printed_after_their_table_was_pruned(broker, stack) -> Non
         with closing(sqlite3.connect("outbox")) as database, database:
             database.execute("DELETE FROM ciphermq_outbox_outcome")
     child.process.stdin.close()
-    assert child.process.wait(60) == 0
+    assert child.process.wait(TIMEOUT) == 0
 
 
 def test_lines_are_stored_before_the_broker_is_first_reached(broker, stack) -> None:
@@ -227,7 +228,7 @@ def test_lines_are_stored_before_the_broker_is_first_reached(broker, stack) -> N
     child.process.stdin.close()
     broker.start()
     assert sorted(message.id for message in take(broker, 4)) == sorted(ids)
-    assert child.process.wait(60) == 0
+    assert child.process.wait(TIMEOUT) == 0
 
 
 def test_unread_outcomes_stop_neither_the_relay_nor_a_long_line(broker, stack) -> None:

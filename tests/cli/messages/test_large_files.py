@@ -18,6 +18,7 @@ from cli.live import broker, deployment, receive, send
 from cli.stored import run_json
 from support.queues.broker import Broker
 from support.queues.deployment import Deployment
+from support.waiting import TIMEOUT
 
 pytestmark = pytest.mark.extended
 
@@ -44,7 +45,7 @@ def chunks(broker: Broker) -> int:
 
 def killed_when(process: CommandProcess, condition: Callable[[], bool]) -> None:
     """Kill the process as soon as `condition` holds. Fail if the process ends first."""
-    deadline = time.monotonic() + 60
+    deadline = time.monotonic() + TIMEOUT
     while not condition():
         assert process.running, process.output
         assert time.monotonic() < deadline, process.output

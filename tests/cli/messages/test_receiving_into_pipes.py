@@ -16,9 +16,9 @@ import pytest
 from ciphermq import sync
 from ciphermq.cli.main import run
 from cli.live import broker, deployment, receive
-from support.queues.broker import TIMEOUT, Broker
+from support.queues.broker import Broker
 from support.queues.deployment import Deployment
-from support.waiting import until
+from support.waiting import TIMEOUT, until
 
 pytestmark = [pytest.mark.extended, pytest.mark.posix]
 

@@ -18,6 +18,7 @@ from cli.live import broker, deployment, receive
 from cli.stored import run_json
 from support.queues.broker import Broker
 from support.queues.deployment import Deployment
+from support.waiting import TIMEOUT
 
 __all__ = ["broker", "deployment"]
 
@@ -28,7 +29,7 @@ LINES = b"".join(b"%d %s\r\n" % (number, b"x" * (number * 7 % 300)) for number i
 
 def killed_when(process: CommandProcess, condition: Callable[[], bool]) -> bool:
     """Kill the process as soon as `condition` holds. Return False if it has ended first."""
-    deadline = time.monotonic() + 60
+    deadline = time.monotonic() + TIMEOUT
     while not condition():
         if not process.running:
             return False

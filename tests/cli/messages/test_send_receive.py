@@ -23,6 +23,7 @@ from support.machine.modes import mode_of
 from support.machine.nowhere import NOWHERE
 from support.queues.broker import Broker
 from support.queues.deployment import make_deployment
+from support.waiting import TIMEOUT
 
 pytestmark = pytest.mark.extended
 
@@ -491,7 +492,7 @@ def test_a_refusal_is_reported_before_the_pipe_ends(fifo: Path, capsys: Capture)
 
     def write(descriptor: int) -> None:
         os.write(descriptor, b"line\n")
-        told.wait(60)
+        told.wait(TIMEOUT)
 
     writer = written_to(fifo, write)
     status, said = run_json(capsys, "send", "carol", fifo, "-i", "alice")

@@ -11,6 +11,7 @@ import pytest
 from ciphermq.cli.main import run
 from ciphermq.testing.processes import CommandProcess, free_port
 from support.queues.deployment import Deployment, make_deployment
+from support.waiting import TIMEOUT, until
 
 pytestmark = pytest.mark.extended
 
@@ -51,7 +52,7 @@ class Running:
         """Send as alice, and wait until bob has printed it."""
         (self._directory / "in").write_text(f"{text}\n")
         words = ["send", "bob", str(self._directory / "in"), "-i", "alice"]
-        deadline = time.monotonic() + 60
+        deadline = time.monotonic() + TIMEOUT
         while run([*words, "--url", f"cmq://{self.address}"]) != 0:  # until bob has his key there
             assert time.monotonic() < deadline
             time.sleep(0.1)
@@ -88,10 +89,7 @@ def test_a_receiver_waits_for_a_new_key_after_a_revocation(running: Running) -> 
     assert "`ciphermq identity renew bob --new-key`" in found[0]
     # The broker refuses bob again, and bob prints the reason only once.
     before = running.broker.output.count("revoked")
-    deadline = time.monotonic() + 60
-    while running.broker.output.count("revoked") < before + 2:
-        assert time.monotonic() < deadline
-        time.sleep(0.05)
+    until(lambda: running.broker.output.count("revoked") >= before + 2, "two more refusals")
     assert running.bob.output.count("revoked") == 1
     assert run(["identity", "renew", "bob", "--new-key"]) == 0
     running.bob.wait_for(CONNECTED)

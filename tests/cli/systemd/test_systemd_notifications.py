@@ -20,14 +20,13 @@ from ciphermq.client.renewal import renewal_agent
 from ciphermq.testing.processes import CommandProcess, free_port
 from support.queues.deployment import make_deployment
 from support.security.self_renewal import enrolled_deployment
-from support.waiting import until_async
+from support.waiting import TIMEOUT, until_async
 
 pytestmark = [
     pytest.mark.extended,
     pytest.mark.skipif(sys.platform != "linux", reason="only Linux has systemd"),
 ]
 
-TIMEOUT = 90
 
 BILLING = """
 import ciphermq

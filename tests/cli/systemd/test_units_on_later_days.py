@@ -22,6 +22,7 @@ from ciphermq.cli.systemd.database_handover import DatabaseHandover
 from ciphermq.testing.processes import CommandProcess, free_port
 from support.queues.deployment import make_deployment
 from support.user.systemd import USER
+from support.waiting import TIMEOUT
 
 as_root = pytest.mark.skipif(os.geteuid() != 0, reason="only root can give files away")
 
@@ -195,7 +196,7 @@ def test_the_units_users_get_what_root_has_left_from_its_trials(top, systemctl, 
         for words in (["run", "billing"], ["server"])
     ]
     try:
-        trials[0].wait_for("the service is ready", 90)
+        trials[0].wait_for("the service is ready", TIMEOUT)
     finally:
         for trial in trials:
             end(trial)

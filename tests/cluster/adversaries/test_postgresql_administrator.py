@@ -20,6 +20,7 @@ from cluster.adversaries.honest_server import Cluster
 from support.queues.retries import without_retries
 from support.security.adversary_kit import FROM_ALICE, SECRET, Impostor, key_record, received, shows
 from support.security.sealing import MemoryAuthority
+from support.waiting import TIMEOUT
 
 pytestmark = pytest.mark.extended
 
@@ -37,7 +38,7 @@ async def store_as_bobs(cluster: Cluster, record: bytes) -> None:
 
 async def alice_sends(cluster: Cluster) -> None:
     async with cluster.client("alice") as alice:
-        await alice.sender("bob", timeout=60).send(SECRET)
+        await alice.sender("bob", timeout=TIMEOUT).send(SECRET)
 
 
 async def assert_refused(

@@ -33,7 +33,7 @@ from ciphermq.errors import ClusterError, ResourceLimit, Unavailable
 from cluster.helpers.rabbitmq_kit import options
 from support.machine.lossy_proxy import LossyProxy
 from support.rabbit.rabbitmq import Vhost
-from support.waiting import until_async
+from support.waiting import TIMEOUT, scaled, until_async
 
 pytestmark = pytest.mark.extended
 
@@ -180,7 +180,7 @@ async def test_a_login_that_is_interrupted_at_any_moment_leaves_no_connection(
         await until_async(
             lambda: len(asyncio.all_tasks()) == 1,
             f"no task is left, {iterations} iterations after answer {last_answer}",
-            seconds=30,
+            seconds=scaled(30),
         )
 
 
@@ -215,7 +215,7 @@ async def interrupt_login(
             patch.setattr(asyncio, "timeout", lambda _: timeout)
         opening = asyncio.create_task(connection.open())
         if reason == "closed":
-            await asyncio.wait_for(is_due.wait(), 30)
+            await asyncio.wait_for(is_due.wait(), TIMEOUT)
             await connection.close()
         with suppress(asyncio.CancelledError, ClusterError):
             await opening

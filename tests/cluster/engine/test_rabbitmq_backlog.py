@@ -16,6 +16,7 @@ from ciphermq.protocol.topology import QueueSpec
 from cluster.helpers.rabbitmq_kit import options
 from support.queues.engine_kit import SetClocks, batch, fetch_soon, publish_at_last
 from support.rabbit.rabbitmq import Vhost
+from support.waiting import TIMEOUT
 
 pytestmark = pytest.mark.extended
 
@@ -114,7 +115,7 @@ async def servers(
 
 async def all_report(servers: list[RabbitEngine], holds: Callable[[int, int], bool]) -> None:
     """Wait until the ready messages and the age in whole hours are right at every server."""
-    deadline = asyncio.get_running_loop().time() + 90
+    deadline = asyncio.get_running_loop().time() + TIMEOUT
     while True:
         now_ms = servers[0].clock.time_of_day()
         found = [

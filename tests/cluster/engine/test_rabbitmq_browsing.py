@@ -12,9 +12,9 @@ from ciphermq.cluster.engine.browsing.scan import QueueScan
 from ciphermq.cluster.engine.reading import reader
 from ciphermq.errors import NotFound
 from ciphermq.protocol.topology import QueueSpec
-from support.queues.engine_kit import WAIT, consume, receive
+from support.queues.engine_kit import consume, receive
 from support.queues.operator_conformance import fill, fill_dead, listed
-from support.waiting import until_async
+from support.waiting import TIMEOUT, until_async
 
 pytestmark = pytest.mark.extended
 
@@ -163,7 +163,7 @@ async def test_a_reader_stops_even_if_a_batch_in_transit_never_arrives(first, mo
     (reading,) = first._readers.of("q")
     reading._ignores_deliveries = True
     await first.ack(sink, sink.got[0].tag, None)
-    await asyncio.wait_for(reading.stop(), WAIT)
+    await asyncio.wait_for(reading.stop(), TIMEOUT)
     assert not reading.consumers
 
 

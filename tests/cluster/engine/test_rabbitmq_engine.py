@@ -41,14 +41,14 @@ from support.queues.engine_kit import (
     v1_message,
 )
 from support.rabbit.rabbitmq import RabbitMQ, Vhost
-from support.waiting import until_async
+from support.waiting import TIMEOUT, until_async
 
 pytestmark = pytest.mark.extended
 
 
 async def fetch_held(where: RabbitEngine, queue: str, owner: object) -> Delivery:
     """The first message of a queue, as soon as there is one."""
-    async with asyncio.timeout(20):
+    async with asyncio.timeout(TIMEOUT):
         while not (got := await where.fetch(queue, client="r", owner=owner, messages=1)):
             await asyncio.sleep(0.01)
     return got[0]
@@ -700,11 +700,11 @@ async def test_a_task_ends_though_it_takes_its_cancellation_for_an_error() -> No
     async def stubborn() -> None:
         for _ in range(2):
             with suppress(asyncio.CancelledError):
-                await asyncio.sleep(60)
-        await asyncio.sleep(60)
+                await asyncio.sleep(3600)
+        await asyncio.sleep(3600)
 
     task = asyncio.create_task(stubborn())
     await asyncio.sleep(0)
-    async with asyncio.timeout(10):
+    async with asyncio.timeout(TIMEOUT):
         await end_tasks(task)
     assert task.cancelled()

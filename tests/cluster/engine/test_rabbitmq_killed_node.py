@@ -16,7 +16,7 @@ from ciphermq.protocol.topology import QueueSpec
 from ciphermq.testing.rabbitmq import USER, RabbitNode
 from support.queues.engine_kit import batch, consume, publish
 from support.rabbit.rabbitmq import disable_republishing, require_rabbitmq
-from support.waiting import until_async
+from support.waiting import TIMEOUT, until_async
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(400), pytest.mark.extended]
 
@@ -96,7 +96,7 @@ async def test_nothing_is_confirmed_without_a_majority_and_nothing_is_lost(
             node.launch()
         for node in nodes[1:]:
             await asyncio.to_thread(node.wait_until_ready)
-        async with asyncio.timeout(60):
+        async with asyncio.timeout(TIMEOUT):
             while True:  # as a client does, until the queue has a leader
                 try:
                     await publish(engine, after)

@@ -37,6 +37,7 @@ from support.queues.deployment import make_deployment
 from support.queues.engine_kit import batch, publish_at_last
 from support.rabbit.rabbitmq import Vhost
 from support.sql.postgres import PASSWORD, USER
+from support.waiting import TIMEOUT
 
 pytestmark = pytest.mark.extended
 
@@ -85,7 +86,7 @@ async def hazards(engine_keys: dict[str, str]) -> list[PolicyHazard]:
 
 
 async def eventually(look: Callable[[], Awaitable[Any]], holds: Callable[[Any], bool]) -> Any:
-    deadline = asyncio.get_running_loop().time() + 90
+    deadline = asyncio.get_running_loop().time() + TIMEOUT
     while not holds(found := await look()):
         assert asyncio.get_running_loop().time() < deadline, found
         await asyncio.sleep(0.3)
@@ -253,7 +254,7 @@ async def serving(config: Path) -> AsyncIterator[tuple[Server, httpx.AsyncClient
     await server.start()
     try:
         page = f"http://127.0.0.1:{server.web.where[1]}"
-        async with httpx.AsyncClient(base_url=page, timeout=60, trust_env=False) as client:
+        async with httpx.AsyncClient(base_url=page, timeout=TIMEOUT, trust_env=False) as client:
             yield server, client
     finally:
         await server.stop()

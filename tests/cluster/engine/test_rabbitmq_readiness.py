@@ -19,7 +19,7 @@ from support.queues.broker import Broker
 from support.queues.deployment import make_deployment
 from support.queues.engine_kit import batch, publish_at_last
 from support.rabbit.rabbitmq import RabbitMQ
-from support.waiting import until_async
+from support.waiting import TIMEOUT, until_async
 
 pytestmark = pytest.mark.extended
 
@@ -40,7 +40,10 @@ async def test_the_server_is_not_ready_during_an_alarm_or_without_a_node(
     node = await asyncio.to_thread(rabbitmq_alone.start, NODE)
 
     async def until(status: int, words: str) -> None:
-        async with httpx.AsyncClient(base_url=page, timeout=60) as client, asyncio.timeout(60):
+        async with (
+            httpx.AsyncClient(base_url=page, timeout=TIMEOUT) as client,
+            asyncio.timeout(TIMEOUT),
+        ):
             while True:
                 answer = await client.get("/health/ready")
                 if answer.status_code == status and words in answer.text:

@@ -28,7 +28,7 @@ from cluster.helpers.servers_kit import running
 from support.machine.nowhere import NOWHERE, NOWHERE_PORT
 from support.queues.engine_kit import batch, consume, fetch, publish
 from support.rabbit.rabbitmq import RabbitMQ, Vhost
-from support.waiting import until_async
+from support.waiting import TIMEOUT, until_async
 
 pytestmark = pytest.mark.extended
 
@@ -153,7 +153,7 @@ async def test_an_alarm_and_a_batch_that_is_too_large_are_reported(
                     await large
                 assert not (await small).duplicate
                 with node.memory_alarm():
-                    async with asyncio.timeout(20):  # queues can still be declared and emptied
+                    async with asyncio.timeout(TIMEOUT):  # queues can still be declared and emptied
                         await found.declare_queue(QueueSpec("p"))
                         owner = object()
                         (got,) = await found.fetch("q", client="r", owner=owner, messages=1)

@@ -13,8 +13,8 @@ from ciphermq.cluster.engine.publishing import publisher
 from ciphermq.cluster.engine.reading import requeue_pace
 from ciphermq.protocol.topology import QueueSpec
 from cluster.helpers.servers_kit import running
-from support.queues.engine_kit import WAIT, batch, consume, publish, receive
-from support.waiting import until_async
+from support.queues.engine_kit import batch, consume, publish, receive
+from support.waiting import TIMEOUT, until_async
 
 pytestmark = pytest.mark.extended
 
@@ -23,10 +23,10 @@ BATCHES = 96
 
 @pytest.fixture(autouse=True)
 def allow_for_a_busy_machine(monkeypatch):
-    monkeypatch.setattr(requeue_pace, "_STALL_TIMEOUT", WAIT)
-    monkeypatch.setattr(roll_call, "_ANSWER_TIMEOUT", WAIT)
-    monkeypatch.setattr(publisher, "_FAILOVER_TIMEOUT", WAIT)
-    monkeypatch.setattr("ciphermq.cluster.engine.engine._STOP_TIMEOUT", WAIT)
+    monkeypatch.setattr(requeue_pace, "_STALL_TIMEOUT", TIMEOUT)
+    monkeypatch.setattr(roll_call, "_ANSWER_TIMEOUT", TIMEOUT)
+    monkeypatch.setattr(publisher, "_FAILOVER_TIMEOUT", TIMEOUT)
+    monkeypatch.setattr("ciphermq.cluster.engine.engine._STOP_TIMEOUT", TIMEOUT)
 
 
 async def prefetch_alternately(engine):
@@ -78,7 +78,7 @@ async def begin_slow_requeue(engine):
     consumer, reader, sent = await prefetch_alternately(engine)
     before_first_nack(reader, hesitate)
     engine.release(consumer)
-    await asyncio.wait_for(has_begun.wait(), WAIT)
+    await asyncio.wait_for(has_begun.wait(), TIMEOUT)
     return sent
 
 

@@ -12,8 +12,8 @@ from ciphermq.cluster.engine.publishing import publisher
 from ciphermq.cluster.engine.reading import reader, takeover
 from ciphermq.errors import Superseded
 from ciphermq.protocol.topology import QueueSpec
-from support.queues.engine_kit import WAIT, Consumer, batch, consume, publish
-from support.waiting import until_async
+from support.queues.engine_kit import Consumer, batch, consume, publish
+from support.waiting import TIMEOUT, until_async
 
 pytestmark = pytest.mark.extended
 
@@ -21,9 +21,9 @@ pytestmark = pytest.mark.extended
 @pytest.fixture(autouse=True)
 def no_timer_helps(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(reader, "_LINGER", 3600.0)
-    monkeypatch.setattr(takeover, "_TIMEOUT", WAIT)
-    monkeypatch.setattr(roll_call, "_ANSWER_TIMEOUT", WAIT)
-    monkeypatch.setattr(publisher, "_FAILOVER_TIMEOUT", WAIT)
+    monkeypatch.setattr(takeover, "_TIMEOUT", TIMEOUT)
+    monkeypatch.setattr(roll_call, "_ANSWER_TIMEOUT", TIMEOUT)
+    monkeypatch.setattr(publisher, "_FAILOVER_TIMEOUT", TIMEOUT)
 
 
 @pytest.fixture

@@ -20,7 +20,7 @@ from ciphermq.server.engine.interface import Delivery
 from cluster.helpers.rabbitmq_kit import options
 from support.queues.engine_kit import Consumer, Payload, batch, consume, fetch_soon, publish
 from support.rabbit.rabbitmq import Vhost
-from support.waiting import until_async
+from support.waiting import TIMEOUT, until_async
 
 pytestmark = pytest.mark.extended
 
@@ -47,7 +47,7 @@ class TwoEngines:
     async def take(self, engine: RabbitEngine, client: str = "r") -> tuple[Consumer, Delivery]:
         """Fetch a batch, so that RabbitMQ has no consumer of this client."""
         owner = Consumer()
-        async with asyncio.timeout(60):
+        async with asyncio.timeout(TIMEOUT):
             while not (got := await engine.fetch("q", client=client, owner=owner, messages=1)):
                 await asyncio.sleep(0.01)
         return owner, got[0]
@@ -63,7 +63,7 @@ class TwoEngines:
 
     async def emptied(self, queue: str) -> None:
         """Wait until RabbitMQ has no message in a queue, unacknowledged or not."""
-        async with asyncio.timeout(60):
+        async with asyncio.timeout(TIMEOUT):
             while await asyncio.to_thread(self.vhost.stored, queue):
                 await asyncio.sleep(0.05)
 
@@ -259,7 +259,7 @@ async def test_a_kept_batch_does_not_expire(two: TwoEngines) -> None:
     await two.reader.stop()
     two.reader.get = lambda: asyncio.sleep(0, False)
     await two.time_out()
-    async with engine._browser._channel() as channel, asyncio.timeout(60):
+    async with engine._browser._channel() as channel, asyncio.timeout(TIMEOUT):
         while (again := await channel.basic_get("q")).delivery_tag is None:
             await asyncio.sleep(0.01)
         assert again.body == message.body

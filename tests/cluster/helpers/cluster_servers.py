@@ -13,6 +13,7 @@ from ciphermq.server.settings import DatabaseSection
 from ciphermq.testing.processes import CommandProcess, TemporaryDeployment, free_port
 from support.rabbit.rabbitmq import Vhost
 from support.sql.postgres import PASSWORD, USER
+from support.waiting import TIMEOUT
 
 
 class Servers:
@@ -60,7 +61,7 @@ class Servers:
     def client(self, name: str, *numbers: int) -> ConnectContext:
         """Connect to one of them, or to any."""
         url = f"cmq://localhost:{self.ports[numbers[0]]}" if numbers else self.url
-        return ciphermq.connect(url, identity=self.stage.deployment.identity(name), wait=20.0)
+        return ciphermq.connect(url, identity=self.stage.deployment.identity(name), wait=TIMEOUT)
 
 
 @pytest.fixture

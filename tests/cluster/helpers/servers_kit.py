@@ -15,9 +15,7 @@ from ciphermq.errors import AfterRefusal, Unavailable
 from ciphermq.server.engine.interface import PublishRequest
 from cluster.helpers.rabbitmq_kit import options
 from support.rabbit.rabbitmq import Vhost
-
-WAIT = 90.0
-"""Seconds to wait for something that must happen."""
+from support.waiting import TIMEOUT
 
 
 @asynccontextmanager
@@ -53,14 +51,14 @@ async def operator(vhost: Vhost) -> AsyncIterator[aiormq.abc.AbstractChannel]:
 
 
 async def eventually(holds: Callable[[], bool | Awaitable[bool]]) -> None:
-    async with asyncio.timeout(WAIT):
+    async with asyncio.timeout(TIMEOUT):
         while not (found if isinstance(found := holds(), bool) else await found):
             await asyncio.sleep(0.02)
 
 
 async def send(engine: RabbitEngine, request: PublishRequest) -> None:
     """Publish as a client does: retry after a temporary refusal."""
-    async with asyncio.timeout(WAIT):
+    async with asyncio.timeout(TIMEOUT):
         while True:
             with suppress(Unavailable, AfterRefusal):
                 await engine.publish(request)
@@ -71,7 +69,7 @@ async def send(engine: RabbitEngine, request: PublishRequest) -> None:
 async def received(engine: RabbitEngine, queue: str, batches: int = 1) -> list[bytes]:
     """Fetch and acknowledge this many batches, and return their ids."""
     owner, ids = object(), []
-    async with asyncio.timeout(WAIT):
+    async with asyncio.timeout(TIMEOUT):
         while len(ids) < batches:
             with suppress(Unavailable):
                 for each in await engine.fetch(queue, client="r", owner=owner, messages=1):

@@ -24,6 +24,7 @@ from ciphermq.server.storage.move_note import MoveFile, MoveNote, MoveStep
 from ciphermq.server.storage.presence import server_present
 from ciphermq.testing.processes import TemporaryDeployment, free_port
 from support.user.systemd import notification_socket
+from support.waiting import TIMEOUT
 
 pytestmark = pytest.mark.extended
 
@@ -188,7 +189,7 @@ def test_a_move_under_systemd_does_not_wait_for_a_cluster_that_is_down(
     stopped: StoppedServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.delenv("SYSTEMD_EXEC_PID", raising=False)
-    with notification_socket(90) as notifications:
+    with notification_socket(TIMEOUT) as notifications:
         stopped.stage.broker({"NOTIFY_SOCKET": notifications.getsockname()})
         assert notifications.recv(4096) == b"READY=1"
         stopped.name_a_cluster()

@@ -30,10 +30,10 @@ from support.rabbit.rabbitmq import Vhost, wait_until
 from support.released import RELEASE_B1, source_of
 from support.sql.postgres import PASSWORD, USER
 from support.suite.soak import sized
+from support.waiting import TIMEOUT
 
 pytestmark = pytest.mark.extended
 
-WAIT = 100.0
 WINDOW = 32
 """How many messages a server moves at a time."""
 FIRST, LAST = 12, 38
@@ -107,7 +107,7 @@ class MovingServer:
         settings = {"PYTHONPATH": str(HOOKS), "MOVE_WINDOW": str(WINDOW), "KILL_BEFORE": method}
         config = str(self.stage.deployment.config)
         self.process = self.stage.start("broker", "server", "--config", config, settings=settings)
-        assert self.process.wait(WAIT) == -signal.SIGKILL, self.process.output
+        assert self.process.wait(TIMEOUT) == -signal.SIGKILL, self.process.output
 
     async def logs(self, pattern: str) -> None:
         await asyncio.to_thread(self.process.wait_for, pattern)
@@ -133,7 +133,7 @@ class MovingServer:
         return self.note.moved
 
     async def reaches(self, holds: Callable[[MoveNote], bool]) -> None:
-        async with asyncio.timeout(WAIT):
+        async with asyncio.timeout(TIMEOUT):
             while (note := self.note_file.read()) is None or not holds(note):
                 await asyncio.sleep(0.01)
 
@@ -146,12 +146,14 @@ class MovingServer:
 
     async def store_id(self, url: str = "") -> str:
         identity = self.stage.deployment.identity("alice")
-        async with ciphermq.connect(url or self.stage.url, identity=identity, wait=WAIT) as client:
-            return (await client._context.connection.wait_connected(WAIT)).hello.store_id
+        async with ciphermq.connect(
+            url or self.stage.url, identity=identity, wait=TIMEOUT
+        ) as client:
+            return (await client._context.connection.wait_connected(TIMEOUT)).hello.store_id
 
     def client(self, name: str) -> ConnectContext:
         identity = self.stage.deployment.identity(name)
-        return ciphermq.connect(self.stage.url, identity=identity, wait=30.0)
+        return ciphermq.connect(self.stage.url, identity=identity, wait=TIMEOUT)
 
 
 @pytest.fixture
@@ -159,8 +161,8 @@ def stopped(
     tmp_path: Path, vhost: Vhost, database: DatabaseSection, monkeypatch: pytest.MonkeyPatch
 ) -> Iterator[MovingServer]:
     monkeypatch.setattr(cli, "_POLL_INTERVAL", 0.05)
-    monkeypatch.setattr(cli, "_NOTICE_TIMEOUT", WAIT)
-    monkeypatch.setattr(cli, "_RESTART_TIMEOUT", WAIT)
+    monkeypatch.setattr(cli, "_NOTICE_TIMEOUT", TIMEOUT)
+    monkeypatch.setattr(cli, "_RESTART_TIMEOUT", TIMEOUT)
     with TemporaryDeployment(tmp_path / "stage", ["alice", "bob"], port=free_port()) as stage:
         yield MovingServer(stage, vhost, database)
 
@@ -201,18 +203,18 @@ class Traffic:
         try:
             yield
             self._stopping = True
-            await asyncio.wait_for(task, WAIT)
+            await asyncio.wait_for(task, TIMEOUT)
         finally:
             task.cancel()
 
     async def receive(self, count: int) -> None:
         """Receive until there are so many in all. Each is a commit, which a busy disk slows."""
-        async with asyncio.timeout(WAIT) as silence:
+        async with asyncio.timeout(TIMEOUT) as silence:
             with ciphermq.Inbox(self._inbox) as inbox:
                 async with self._bob.receiver(inbox=inbox) as messages:
                     while sum(map(len, self.received.values())) < count:
                         message = await anext(messages)
-                        silence.reschedule(asyncio.get_running_loop().time() + WAIT)
+                        silence.reschedule(asyncio.get_running_loop().time() + TIMEOUT)
                         with inbox.transaction(message):
                             name, number = message.text.split()
                             self.received[name].append(int(number))
@@ -226,7 +228,7 @@ class Traffic:
 
 
 async def ended(process: CommandProcess, status: int = 0) -> str:
-    assert await asyncio.to_thread(process.wait, WAIT) == status, process.output
+    assert await asyncio.to_thread(process.wait, TIMEOUT) == status, process.output
     return process.output
 
 
@@ -273,7 +275,7 @@ async def test_a_copied_server_starts_after_a_move_and_only_a_loss_changes_the_s
     assert await server.store_id() == await server.store_id(url) == before
 
     server.vhost.node.api("DELETE", f"queues/{server.vhost.quoted}/bob")
-    async with asyncio.timeout(WAIT):
+    async with asyncio.timeout(TIMEOUT):
         while not before != await server.store_id() == await server.store_id(url):
             await asyncio.sleep(0.5)
     after = await server.store_id()
@@ -444,7 +446,7 @@ async def test_a_move_can_be_reversed(stopped: MovingServer, tmp_path: Path) -> 
         async with traffic.sending():
             server.configure("rabbitmq")
             forth = asyncio.create_task(server.move())
-            async with asyncio.timeout(WAIT):
+            async with asyncio.timeout(TIMEOUT):
                 while not os.waitid(os.P_PID, server.process.pid, os.WSTOPPED | os.WNOHANG):
                     await asyncio.sleep(0.01)
             assert server.note.left
@@ -490,7 +492,7 @@ async def test_a_server_that_cannot_start_with_the_other_engine_goes_on(
         await server.reaches(lambda note: note.step is MoveStep.REFUSED)
         assert f"{NOWHERE}:" in server.note.reason
         await alice.sender("bob").send("after")
-        async with asyncio.timeout(WAIT), bob.receiver(limit=2) as messages:
+        async with asyncio.timeout(TIMEOUT), bob.receiver(limit=2) as messages:
             assert [message.text async for message in messages] == ["before", "after"]
 
 
@@ -502,7 +504,7 @@ async def test_a_server_with_the_other_engine_warns(server: MovingServer, tmp_pa
         await asyncio.to_thread(server.restart)
         await server.logs(r"\b1 messages.*journal.*`ciphermq engine move`")
         assert await server.move_all() == 1
-        async with asyncio.timeout(WAIT), bob.receiver(limit=1) as messages:
+        async with asyncio.timeout(TIMEOUT), bob.receiver(limit=1) as messages:
             assert [message.text async for message in messages] == ["left behind"]
 
 
@@ -523,7 +525,7 @@ async def test_what_turns_up_after_a_move_back_is_reported_and_moves(stopped: Mo
         assert await server.move_all() == 1
         server.configure("rabbitmq")
         assert await server.move_all() == 1
-        async with asyncio.timeout(WAIT), bob.receiver(limit=1) as messages:
+        async with asyncio.timeout(TIMEOUT), bob.receiver(limit=1) as messages:
             assert [message.text async for message in messages] == ["late"]
 
 

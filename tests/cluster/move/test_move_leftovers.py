@@ -26,9 +26,9 @@ from ciphermq.server.engine.embedded import EmbeddedEngine
 from ciphermq.server.settings import DatabaseSection
 from ciphermq.server.storage.move_note import MoveFile, MoveNote, MoveStep
 from cluster.helpers.rabbitmq_kit import options
-from support.queues.engine_kit import SMALL, WAIT, Payload, batch, publish, receive
+from support.queues.engine_kit import SMALL, Payload, batch, publish, receive
 from support.rabbit.rabbitmq import Vhost, wait_until
-from support.waiting import until_async
+from support.waiting import TIMEOUT, until_async
 
 pytestmark = pytest.mark.extended
 
@@ -72,7 +72,7 @@ class Engines:
             for name in queues:
                 assert (await channel.basic_get(name)).body
             yield
-        async with asyncio.timeout(WAIT):
+        async with asyncio.timeout(TIMEOUT):
             while await count_batches(self.options, self.database) < len(queues):
                 await asyncio.sleep(0.02)
 
@@ -112,7 +112,7 @@ class Engines:
             move = OneQueue(self._file, note, source, engine)
             try:
                 await move.start(lambda _: moved.set())
-                await asyncio.wait_for(moved.wait(), WAIT)
+                await asyncio.wait_for(moved.wait(), TIMEOUT)
             finally:
                 await move.stop()
             assert engine.queue(queue).messages_ready
@@ -257,7 +257,7 @@ async def test_a_payload_of_two_queues_outlasts_a_reversal(
         await before(self, entry, placed_ms)
 
     async def receive_whole(cluster: RabbitEngine, queue: str) -> None:
-        async with asyncio.timeout(WAIT):
+        async with asyncio.timeout(TIMEOUT):
             while not (got := await cluster.fetch(queue, client="r", owner=owner, messages=1)):
                 await asyncio.sleep(0.02)
             for number, part in enumerate(parts, 1):

@@ -19,6 +19,7 @@ from ciphermq._common.telemetry import Counters, get_logger
 from ciphermq.errors import ConfigError
 from ciphermq.server.monitoring.logs import Logging, start_logging
 from ciphermq.server.settings import LoggingSection
+from support.waiting import TIMEOUT
 
 
 def section(directory: Path | None, **members: Any) -> LoggingSection:
@@ -188,7 +189,7 @@ def test_a_stalled_log_costs_lines_and_no_time(
 
     class Stalled(io.StringIO):
         def write(self, text: str) -> int:
-            let_go.wait(30)
+            let_go.wait(TIMEOUT)
             return super().write(text)
 
     console = Stalled()
@@ -214,7 +215,7 @@ def test_what_waits_for_a_slow_log_is_written_before_the_end(
 
     class Stalled(io.StringIO):
         def write(self, text: str) -> int:
-            let_go.wait(30)
+            let_go.wait(TIMEOUT)
             return super().write(text)
 
     running = start_logging(section(tmp_path, console=True), console=Stalled())
@@ -369,7 +370,7 @@ except ZeroDivisionError as error:
 )
 def test_a_program_without_logging_sees_what_fails(setting: str, shown: int) -> None:
     program = [sys.executable, "-c", _FAILS.format(setting=setting)]
-    ended = subprocess.run(program, capture_output=True, text=True, timeout=60)
+    ended = subprocess.run(program, capture_output=True, text=True, timeout=TIMEOUT)
     assert ended.stderr.count("a handler failed") == shown
     assert ended.stderr.count("ZeroDivisionError: division by zero") == shown
     assert "not shown" not in ended.stderr

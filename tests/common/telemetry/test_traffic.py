@@ -25,6 +25,7 @@ from ciphermq._common.telemetry.message_log import (
 )
 from ciphermq.server.monitoring.logs import JsonFormatter, Logging, start_logging
 from ciphermq.server.settings import LoggingSection
+from support.waiting import TIMEOUT
 
 texts = st.text(st.characters(codec="utf-8"), max_size=30) | st.text(
     'a\x00\x1b\x7f\x85\u2028"\\\n', max_size=8
@@ -111,7 +112,7 @@ async def test_message_events_have_the_wording_of_1x(tmp_path: Path) -> None:
 async def test_a_single_message_event_is_written_without_a_flush(tmp_path: Path) -> None:
     logs = open_logs(tmp_path)
     logs.message_log.note(message_log.BatchDelivered, "00ff", "bob", "q", 7)
-    async with asyncio.timeout(20):
+    async with asyncio.timeout(TIMEOUT):
         while not (tmp_path / "info.log").read_text():
             await asyncio.sleep(0.01)
     (line,) = read(tmp_path / "info.log")
@@ -150,14 +151,14 @@ async def test_a_stalled_disk_costs_lines_and_no_time(
 
     def slow(self: JsonFormatter, record: logging.LogRecord) -> str:
         begun.set()
-        assert stalled.wait(20)
+        assert stalled.wait(TIMEOUT)
         return real(self, record)
 
     monkeypatch.setattr(JsonFormatter, "format", slow)
     logs = open_logs(tmp_path)
     for number in range(5000):
         logs.message_log.note(message_log.MessageAcknowledged, f"m-{number}", "bob")
-    assert await asyncio.to_thread(begun.wait, 20)
+    assert await asyncio.to_thread(begun.wait, TIMEOUT)
     dropped = logs.stats()["lines_dropped"]
     assert dropped >= 3000 - LOG_CHUNK
     assert logs.stats()["lines_waiting"] <= 2000 + 1

@@ -13,6 +13,7 @@ import pytest
 
 from ciphermq.crypto.keystore.guarded import Guarded, View
 from support.user.pages import ROOT, blocks
+from support.waiting import TIMEOUT
 
 USES: dict[str, Callable[[View[str, int]], Any]] = {
     "get": lambda view: view["a"],
@@ -139,7 +140,7 @@ def test_a_child_finds_the_lock_free() -> None:
         for thread in threads:
             thread.join()
     """
-    subprocess.run([sys.executable, "-c", textwrap.dedent(program)], check=True, timeout=100)
+    subprocess.run([sys.executable, "-c", textwrap.dedent(program)], check=True, timeout=TIMEOUT)
 
 
 def test_a_thread_may_fork_while_it_holds_the_lock() -> None:
@@ -157,7 +158,7 @@ def test_a_thread_may_fork_while_it_holds_the_lock() -> None:
         assert ended
         assert os.waitpid(child, 0)[1] == 0
     """
-    subprocess.run([sys.executable, "-c", textwrap.dedent(program)], check=True, timeout=20)
+    subprocess.run([sys.executable, "-c", textwrap.dedent(program)], check=True, timeout=TIMEOUT)
 
 
 def test_the_original_dict_gives_no_access_to_the_guarded_content() -> None:

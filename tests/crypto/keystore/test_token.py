@@ -33,6 +33,7 @@ from ciphermq.errors import PinError, TokenAway, TokenError, TokenKeyUnclear, Us
 from ciphermq.protocol.suites import Suite
 from support.security.faulty import Faults, put_between
 from support.security.softhsm import SoftHsm, make_softhsm
+from support.waiting import TIMEOUT
 
 SESSION_KEY = bytes(range(32))
 
@@ -59,7 +60,7 @@ def assert_runs(program: str, hsm: SoftHsm) -> str:
         env={**os.environ, **hsm.environment},
         capture_output=True,
         text=True,
-        timeout=100,
+        timeout=TIMEOUT,
         check=False,
     )
     assert done.returncode == 0, done.stderr
@@ -443,7 +444,7 @@ def test_a_token_that_hides_its_write_protection_works(hsm: SoftHsm, faults: Fau
 def test_a_call_that_hangs_times_out(hsm: SoftHsm, faults: Faults) -> None:
     opener = TokenOpener.make(hsm.token())
     goes_on = threading.Event()
-    faults.always("derive_key", lambda: goes_on.wait(60) and None)
+    faults.always("derive_key", lambda: goes_on.wait(TIMEOUT) and None)
     impatient = TokenOpener(hsm.token(timeout=0.05), opener.object_id, opener.public_key)
     before = faults.calls["derive_key"]
     for _ in range(3):

@@ -30,11 +30,11 @@ from ciphermq.server.catalog.configured import configured_catalog
 from ciphermq.server.settings import load_server_settings
 from cli.live import broker, deployment
 from crypto.keystore.test_token import opens
-from support.queues.broker import TIMEOUT
 from support.security import nitrokey
 from support.security.nitrokey import LABEL, PIN, Nitrokey, OpenSc
 from support.security.smart_card import PIN_ATTEMPTS, Instruction, Status
 from support.user.pages import DOCS, blocks
+from support.waiting import TIMEOUT
 
 pytestmark = pytest.mark.extended
 
@@ -78,7 +78,9 @@ def command(*words: object) -> None:
 
 
 def in_another_process(*words: object) -> None:
-    subprocess.run([sys.executable, "-m", "ciphermq", *map(str, words)], check=True, timeout=100)
+    subprocess.run(
+        [sys.executable, "-m", "ciphermq", *map(str, words)], check=True, timeout=TIMEOUT
+    )
 
 
 def relabel(card: Nitrokey, label: str) -> None:

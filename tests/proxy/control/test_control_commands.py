@@ -19,6 +19,7 @@ from ciphermq.proxy.control.rules import with_addresses
 from ciphermq.proxy.model import Backend, Configuration
 from proxy.helpers.recording_proxy import RecordingProxy
 from support.security.certificates import Certificates
+from support.waiting import TIMEOUT
 
 
 @pytest.fixture
@@ -576,6 +577,6 @@ async def test_a_wrong_name_is_reported_while_others_keep_changing_the_configura
             await asyncio.sleep(0.001)
 
     others = asyncio.ensure_future(go_on_changing())
-    async with asyncio.timeout(30):
+    async with asyncio.timeout(TIMEOUT):
         assert "'typo'" in await _say(proxy, "FARM ADD f round-robin typo")
     others.cancel()

@@ -16,9 +16,7 @@ from ciphermq.proxy import limits
 from ciphermq.proxy.control.commands import help_text
 from ciphermq.proxy.control.server import ControlConnection
 from proxy.helpers.recording_proxy import RecordingProxy
-from support.waiting import until_async
-
-TIMEOUT = 60.0
+from support.waiting import TIMEOUT, until_async
 
 
 @contextlib.asynccontextmanager

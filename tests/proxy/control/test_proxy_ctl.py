@@ -17,6 +17,7 @@ from ciphermq.proxy import ctl, limits
 from ciphermq.proxy.control.commands import help_text
 from ciphermq.proxy.control.server import ControlConnection
 from proxy.helpers.recording_proxy import RecordingProxy
+from support.waiting import TIMEOUT
 
 NEW, OLD = "ciphermq-proxy-ctl", "amqpprox_ctl"
 
@@ -162,7 +163,7 @@ async def test_statistics_end_quietly_with_their_reader_and_at_ctrl_c(
         process.send_signal(number)
     else:
         process._transport.get_pipe_transport(1).close()  # type: ignore[attr-defined]
-    async with asyncio.timeout(60):
+    async with asyncio.timeout(TIMEOUT):
         assert await process.wait() == -number
         assert await process.stderr.read() == b""
 

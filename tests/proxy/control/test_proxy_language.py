@@ -26,7 +26,7 @@ from proxy.helpers.running import command, route, said
 from support.rabbit.amqp import Broker, Closed, connect
 from support.rabbit.proxy import Proxy
 from support.security.certificates import Certificates
-from support.waiting import until_async
+from support.waiting import TIMEOUT, until_async
 
 pytestmark = pytest.mark.extended
 
@@ -320,7 +320,7 @@ async def test_statistics_are_streamed_and_sent(proxy: Proxy) -> None:
         port = await asyncio.to_thread(route, proxy, broker)
         client = await connect(port)
         for what in ("overall", "vhost=/", f"backend=127.0.0.1_{broker.port}", "source=127.0.0.1"):
-            async with asyncio.timeout(60):
+            async with asyncio.timeout(TIMEOUT):
                 async for line in _statistics(proxy, what):
                     assert list(line) == members
                     if line["activeConnectionCount"] == 1:
@@ -335,7 +335,7 @@ async def test_statistics_are_streamed_and_sent(proxy: Proxy) -> None:
             break
         with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as statsd:
             statsd.bind(("127.0.0.1", 0))
-            statsd.settimeout(60)
+            statsd.settimeout(TIMEOUT)
             await command(proxy, "STAT", "SEND", "127.0.0.1", str(statsd.getsockname()[1]))
             seen: set[str] = set()
             while "amqpprox.activeConnectionCount,rmqEndpointType=overall:1|g" not in seen:

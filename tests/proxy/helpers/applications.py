@@ -22,6 +22,8 @@ from aio_pika import DeliveryMode, Message
 from aio_pika.abc import AbstractIncomingMessage
 from pika.exceptions import AMQPError
 
+from support.waiting import TIMEOUT
+
 WINDOW = 50
 PERSISTENT = pika.BasicProperties(delivery_mode=2)
 AGAIN = 0.02
@@ -295,7 +297,7 @@ async def at_work(url: str, queue: str) -> AsyncIterator[Applications]:
         start(consuming[1].aio_pika()),
     ]
     try:
-        async with asyncio.timeout(100):
+        async with asyncio.timeout(TIMEOUT):
             await running.progress()
             yield running
             await running.finish()

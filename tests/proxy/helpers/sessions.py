@@ -27,9 +27,7 @@ from ciphermq.proxy.session.greeting import Greeting
 from ciphermq.proxy.session.session import ProxySession, SessionContext
 from ciphermq.proxy.session.tls import TlsContexts
 from ciphermq.proxy.stats.counts import Ending
-
-TIMEOUT = 30.0
-"""The longest that a test waits. Whatever takes longer counts as failed."""
+from support.waiting import TIMEOUT
 
 
 class Peer:

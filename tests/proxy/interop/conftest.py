@@ -22,6 +22,7 @@ from support.rabbit.rabbitmq import (
     rabbitmq_alone,
     rabbitmq_shared,
 )
+from support.waiting import TIMEOUT
 
 HERE = Path(__file__).parent / "node"
 
@@ -56,7 +57,7 @@ def modules(tmp_path_factory: pytest.TempPathFactory) -> Path:
         shutil.copy(HERE / name, folder)
     command = ["npm", "ci", "--ignore-scripts", "--no-audit", "--no-fund", "--no-update-notifier"]
     made = subprocess.run(
-        command, cwd=folder, capture_output=True, text=True, timeout=110, check=False
+        command, cwd=folder, capture_output=True, text=True, timeout=TIMEOUT, check=False
     )
     if made.returncode != 0:
         missing(f"amqplib can't be installed: {made.stderr[-500:]}")

@@ -9,6 +9,7 @@ import subprocess
 import pytest
 
 from proxy.helpers.direct_and_proxied import Endpoint, Endpoints
+from support.waiting import TIMEOUT
 
 pytestmark = pytest.mark.extended
 
@@ -31,7 +32,7 @@ def command(endpoint: Endpoint, name: str, *words: str) -> list[str]:
 def tool(endpoint: Endpoint, name: str, *words: str, given: bytes = b"") -> tuple[int, bytes, str]:
     """Exit code, output and error of one of the tools."""
     call = command(endpoint, name, *words)
-    ended = subprocess.run(call, input=given, capture_output=True, timeout=60, check=False)
+    ended = subprocess.run(call, input=given, capture_output=True, timeout=TIMEOUT, check=False)
     return ended.returncode, ended.stdout, ended.stderr.decode()
 
 

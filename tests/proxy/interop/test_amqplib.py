@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 
 from proxy.helpers.direct_and_proxied import Endpoint, Endpoints
+from support.waiting import TIMEOUT
 
 pytestmark = pytest.mark.extended
 
@@ -21,7 +22,7 @@ def run(modules: Path, scenario: str, endpoint: Endpoint) -> Any:
     words = ["node", str(HERE / "client.mjs"), scenario, endpoint.url]
     words += [endpoint.ca_file] if endpoint.ca_file else []
     ended = subprocess.run(
-        words, cwd=modules, capture_output=True, text=True, timeout=60, check=False
+        words, cwd=modules, capture_output=True, text=True, timeout=TIMEOUT, check=False
     )
     assert ended.returncode == 0, ended.stderr
     return json.loads(ended.stdout)

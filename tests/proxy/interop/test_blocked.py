@@ -19,6 +19,7 @@ from test_pika import connected
 from proxy.helpers.direct_and_proxied import Endpoint, ProxiedNode
 from support.rabbit.proxy import Proxy
 from support.rabbit.rabbitmq import RabbitMQ, Vhost, wait_until
+from support.waiting import TIMEOUT
 
 pytestmark = pytest.mark.extended
 
@@ -118,12 +119,12 @@ def kombu_blocked(endpoint: Endpoint, alarm: Any) -> list[str]:
         with alarm():
             queue.put("later")
             while not events:
-                connection.drain_events(timeout=60)
+                connection.drain_events(timeout=TIMEOUT)
         while len(events) < 2:
-            connection.drain_events(timeout=60)
+            connection.drain_events(timeout=TIMEOUT)
         queue.put("now")
         for _ in range(2):
-            message = queue.get(timeout=60)
+            message = queue.get(timeout=TIMEOUT)
             events.append(message.payload)
             message.ack()
         queue.close()
@@ -162,6 +163,6 @@ def test_amqp_tools_wait(proxied_node: ProxiedNode, rabbitmq_alone: RabbitMQ, ki
                 wait_until(lambda: blocked(vhost))
                 # Its Close was not read: it can't have ended.
                 assert process.poll() is None
-            _, error = process.communicate(timeout=60)
+            _, error = process.communicate(timeout=TIMEOUT)
             assert process.returncode == 0, error
             assert tool(endpoint, "get", "-q", "own") == (0, b"later", "")

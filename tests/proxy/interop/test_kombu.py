@@ -9,6 +9,7 @@ import pytest
 
 import kombu
 from proxy.helpers.direct_and_proxied import Endpoint, Endpoints
+from support.waiting import TIMEOUT
 
 pytestmark = pytest.mark.extended
 
@@ -59,11 +60,11 @@ def converse(endpoint: Endpoint) -> dict[str, Any]:
 
         with connection.Consumer(queue, callbacks=[take], accept=["json"], prefetch_count=1):
             while len(found) < len(bodies):
-                connection.drain_events(timeout=30)
+                connection.drain_events(timeout=TIMEOUT)
         seen["bodies"] = found == bodies
         simple = connection.SimpleQueue(f"{endpoint.name}-simple")
         simple.put({"hello": "world"})
-        message = simple.get(timeout=30)
+        message = simple.get(timeout=TIMEOUT)
         seen["simple"] = message.payload
         message.reject()
         with pytest.raises(simple.Empty):

@@ -13,6 +13,7 @@ import pytest
 from pika.adapters.blocking_connection import BlockingChannel, BlockingConnection
 
 from proxy.helpers.direct_and_proxied import Endpoint, Endpoints, published
+from support.waiting import TIMEOUT
 
 pytestmark = pytest.mark.extended
 
@@ -69,7 +70,7 @@ def confirms(channel: BlockingChannel, queue: str) -> list[Any]:
 def consumed(channel: BlockingChannel, queue: str) -> list[Any]:
     found = []
     channel.basic_qos(prefetch_count=1)
-    for method, properties, body in channel.consume(queue, inactivity_timeout=30):
+    for method, properties, body in channel.consume(queue, inactivity_timeout=TIMEOUT):
         assert method is not None
         found.append(
             (published(properties.headers), method.redelivered, hashlib.sha256(body).hexdigest())
@@ -106,7 +107,7 @@ def cancelled(channel: BlockingChannel, other: BlockingChannel, queue: str) -> b
     channel.add_on_cancel_callback(lambda method: cancels.append(method.method.consumer_tag))
     tag = channel.basic_consume(queue, lambda *_: None)
     other.queue_delete(queue)
-    deadline = time.monotonic() + 30
+    deadline = time.monotonic() + TIMEOUT
     while not cancels and time.monotonic() < deadline:
         channel.connection.process_data_events(time_limit=0.1)
     return cancels == [tag]

@@ -16,6 +16,7 @@ from ciphermq.proxy.migration.amqp_client import AmqpAddress, AmqpClient
 from proxy.helpers.traffic import Consumer, idle_consumers
 from support.rabbit.moving import Site
 from support.rabbit.rabbitmq import wait_until
+from support.waiting import TIMEOUT
 
 pytestmark = pytest.mark.extended
 
@@ -68,7 +69,7 @@ async def clients_go_on(site: Site, farm: str, moving: asyncio.Task[Any]) -> Non
 async def check_all_there(site: Site, queues: list[str], count: int) -> None:
     """Each queue has all numbers."""
     consumers = [Consumer(site.url, name, count) for name in queues]
-    async with asyncio.timeout(30):
+    async with asyncio.timeout(TIMEOUT):
         await asyncio.gather(*(each.run() for each in consumers))
     for each in consumers:
         assert set(each.seen) == set(range(count)), each.queue

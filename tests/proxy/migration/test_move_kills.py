@@ -14,6 +14,7 @@ from proxy.helpers.traffic import Consumer
 from support.rabbit.moving import Site
 from support.rabbit.proxy import Proxy
 from support.rabbit.rabbitmq import RabbitMQ
+from support.waiting import TIMEOUT
 
 pytestmark = pytest.mark.extended
 
@@ -52,7 +53,7 @@ async def test_a_move_loses_no_message_when_a_node_is_killed(
             await site.move("--to", "green")
         assert (site.farm, site.paused) == ("green", False)
         consumer = Consumer(site.url, "kept", BACKLOG)
-        async with asyncio.timeout(60):
+        async with asyncio.timeout(TIMEOUT):
             await consumer.run()
         assert consumer.in_order == list(range(BACKLOG))
         if killed == "green":

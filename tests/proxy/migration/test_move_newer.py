@@ -15,6 +15,7 @@ from proxy.helpers.traffic import Consumer, idle_consumers
 from support.rabbit.moving import Site
 from support.rabbit.proxy import Proxy
 from support.rabbit.rabbitmq import Node
+from support.waiting import TIMEOUT
 
 pytestmark = pytest.mark.extended
 
@@ -95,6 +96,6 @@ async def test_queues_that_expire_are_kept_at_a_newer_node(site: Site) -> None:
         await moving
     await connection.close()
     consumers = [Consumer(site.url, name, 50) for name in names]
-    async with asyncio.timeout(30):
+    async with asyncio.timeout(TIMEOUT):
         await asyncio.gather(*(each.run() for each in consumers))
     assert [set(each.seen) for each in consumers] == [set(range(50))] * len(names)

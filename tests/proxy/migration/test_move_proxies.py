@@ -23,7 +23,7 @@ from support.rabbit.moving import Site
 from support.rabbit.proxy import Proxy
 from support.suite.soak import sized
 from support.user import pages
-from support.waiting import until_async
+from support.waiting import TIMEOUT, until_async
 
 pytestmark = pytest.mark.extended
 
@@ -112,7 +112,7 @@ async def test_the_recipe_moves_the_traffic_of_two_proxies_and_strands_nothing(
         await until_async(lambda: all(each.confirmed == allowed for each in publishers))
         await until_async(lambda: all(len(each.in_order) == allowed for each in consumers))
     late = Consumer(second.url, "kept", allowed)
-    await asyncio.wait_for(late.run(), 60)
+    await asyncio.wait_for(late.run(), TIMEOUT)
     for consumer in (*consumers, late):
         assert consumer.in_order == list(range(allowed))
     assert site.blue.counts() == {"there": 0, "back": 0, "kept": 0}
@@ -221,7 +221,7 @@ async def test_a_repeated_move_fetches_messages_that_were_stranded_after_its_end
 
     await site.move("--to", "green")
     consumer = Consumer(site.url, "orders", 5)
-    await asyncio.wait_for(consumer.run(), 60)
+    await asyncio.wait_for(consumer.run(), TIMEOUT)
     assert consumer.seen == list(range(5))
     assert site.blue.counts() == {"orders": 0}
     assert not site.record()["granted"]
@@ -300,7 +300,7 @@ async def test_the_manuals_clients_outlast_pikas_timeout_for_connecting(
     ]
 
     async def wait_for_all_to_print(text: bytes) -> None:
-        async with asyncio.timeout(60):
+        async with asyncio.timeout(TIMEOUT):
             for client in clients:
                 await client.stdout.readuntil(text)
 

@@ -19,7 +19,7 @@ from ciphermq.proxy.migration.record import MoveRecordStore
 from proxy.helpers.draining import broker, read
 from proxy.helpers.traffic import Consumer, idle_consumers
 from support.rabbit.moving import Site
-from support.waiting import until_async
+from support.waiting import TIMEOUT, until_async
 
 pytestmark = pytest.mark.extended
 
@@ -175,7 +175,7 @@ async def test_a_full_disk_before_the_first_message_keeps_queues_until_clients_r
 
     assert (site.farm, site.paused) == ("blue", False)
     consumers = [Consumer(site.url, name, count) for name in QUEUES]
-    async with asyncio.timeout(60):
+    async with asyncio.timeout(TIMEOUT):
         await asyncio.gather(*(each.run() for each in consumers))
     assert [sorted(each.seen) for each in consumers] == [NUMBERS[:count]] * len(QUEUES)
     with pytest.raises(OSError, match="No space"):

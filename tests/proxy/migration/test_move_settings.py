@@ -19,6 +19,7 @@ from proxy.helpers.traffic import Consumer
 from support.rabbit.moving import Site
 from support.rabbit.proxy import Proxy
 from support.rabbit.rabbitmq import Node, RabbitMQ, wait_until
+from support.waiting import TIMEOUT, scaled
 
 pytestmark = pytest.mark.extended
 
@@ -51,7 +52,7 @@ def largest(node: Node, size: int) -> Iterator[None]:
 
 async def all_there(site: Site) -> None:
     consumer = Consumer(site.url, "kept", COUNT)
-    async with asyncio.timeout(60):
+    async with asyncio.timeout(TIMEOUT):
         await consumer.run()
     assert consumer.seen == list(range(COUNT))
 
@@ -84,7 +85,7 @@ async def test_a_message_that_is_too_large_for_the_target_holds_nobody_up(
         await site.move("--to", "green")
     assert (site.farm, site.paused) == ("blue" if way == "back" else "green", False)
     consumer = Consumer(site.url, "kept", COUNT)
-    async with asyncio.timeout(60):
+    async with asyncio.timeout(TIMEOUT):
         await consumer.run()
     assert consumer.seen == [*range(150), *range(151, COUNT), 150]
     names = {each["name"] for each in site.blue.node.api("GET", "vhosts")}
@@ -126,7 +127,7 @@ async def test_a_refused_message_with_much_behind_it_holds_nobody_up(site: Site)
         await channel.basic_publish((b"%d" % number).ljust(size), routing_key="kept")
     await connection.close()
     with largest(site.green.node, 2 << 20):
-        async with asyncio.timeout(60):
+        async with asyncio.timeout(scaled(60)):
             await site.move("--to", "green", expect=LEFT)
     assert (site.farm, site.paused) == ("green", False)
     consumer = Consumer(site.url, "kept", 59)
@@ -174,7 +175,7 @@ async def test_clients_past_the_proxy_are_found_where_none_are_listed(site: Site
         assert site.user not in found
         assert not past.is_closed
         await site.move("--to", "green", "--close-others")
-        assert past.is_closed or await asyncio.wait_for(past.closing, 10) is None
+        assert past.is_closed or await asyncio.wait_for(past.closing, TIMEOUT) is None
     finally:
         blue.evaluate(f"application:unset_env({key})")
         await asyncio.gather(past.close(), behind.close(), return_exceptions=True)

@@ -17,6 +17,7 @@ from ciphermq.testing.processes import free_port
 from proxy.helpers.running import command, route, said
 from support.rabbit.amqp import Broker, Closed, connect
 from support.rabbit.proxy import Proxy
+from support.waiting import scaled
 
 pytestmark = pytest.mark.extended
 
@@ -41,7 +42,7 @@ async def test_sessions_and_commands_are_recorded_in_the_audit_trail(
                 await asyncio.sleep(0.01)  # the entry reaches the disk in a moment
             heads.write_text(head)
             proxy.process.terminate()
-            await asyncio.to_thread(proxy.process.wait, 60)
+            await asyncio.to_thread(proxy.process.wait, scaled(60))
     entries = list(_entries(trail))
     by_us = f"uid {os.geteuid()}"
     commands = [entry["command"] for entry in entries if entry["event"] == "command"]

@@ -32,6 +32,7 @@ from ciphermq.proxy.stats.formats import show
 from ciphermq.proxy.stats.metrics import FAMILIES, PREFIX, MetricsPage, page
 from ciphermq.proxy.stats.sampling import ProxyStatus, Sample, Sampler
 from ciphermq.proxy.stats.statsd import StatsdSender, datagrams
+from support.waiting import TIMEOUT
 
 COUNTS = st.builds(Counts, *(st.integers(0, 2**40) for _ in FIELDS))
 LINES = st.builds(StatKeys, *(st.sampled_from(["", "a", "b"]) for _ in range(4)))
@@ -291,7 +292,7 @@ async def test_a_process_that_cannot_look_at_itself_ends_no_statistics() -> None
             raise OSError(errno.EMFILE, "Too many open files")
         return ProcessUsage()
 
-    async with asyncio.timeout(30):
+    async with asyncio.timeout(TIMEOUT):
         snapshots = Sampler(ask, own, 0.01).snapshots()
         async with contextlib.aclosing(snapshots):
             assert (await anext(snapshots)).rss_kb >= 0
@@ -318,7 +319,7 @@ async def test_a_scraper_that_stops_reading_is_left(monkeypatch: pytest.MonkeyPa
         await loop.sock_connect(scraper, ("127.0.0.1", metrics.port))
         await loop.sock_sendall(scraper, b"GET /metrics HTTP/1.1\r\nHost: here\r\n\r\n")
         assert await loop.sock_recv(scraper, 1) == b"H"
-        async with asyncio.timeout(30):
+        async with asyncio.timeout(TIMEOUT):
             while asyncio.all_tasks() - own:
                 await asyncio.sleep(0.02)
     await metrics.close()
@@ -335,7 +336,7 @@ async def test_a_name_that_no_dns_has_costs_datagrams_only() -> None:
     place = Destination(f"{'long' * 20}.example", 8125)
     sender = StatsdSender(place, snapshots, lambda: False)
     try:
-        async with asyncio.timeout(30):
+        async with asyncio.timeout(TIMEOUT):
             while sender.lost < 2 * len(list(datagrams(snapshot(), per_source=False))):
                 await asyncio.sleep(0.01)
     finally:

@@ -11,6 +11,7 @@ import pytest
 
 from support.rabbit.proxy import Proxy
 from support.rabbit.rabbitmq import wait_until
+from support.waiting import scaled
 
 pytestmark = pytest.mark.extended
 
@@ -68,7 +69,7 @@ def test_a_job_is_acknowledged_during_the_drain(blue, stop):
         with pytest.raises(TimeoutExpired):
             proxy.process.wait(0.5)  # ten times close_ok
         finish()
-        assert proxy.process.wait(60) == 0
+        assert proxy.process.wait(scaled(60)) == 0
         assert left() == 0
         assert "cut off" not in proxy.output
 
@@ -77,7 +78,7 @@ def test_a_job_is_acknowledged_during_the_drain(blue, stop):
 def test_a_client_that_outlasts_the_drain_is_logged(blue, stop):
     with busy_worker(blue) as (proxy, finish, left):
         stop(proxy, "0.3")
-        assert proxy.process.wait(60) == 0
+        assert proxy.process.wait(scaled(60)) == 0
         (line,) = (each for each in proxy.output.splitlines() if "client cut off" in each)
         assert "the busy worker" in line
         assert "timeout drain" in line

@@ -7,6 +7,8 @@ import sys
 
 import pytest
 
+from support.waiting import TIMEOUT
+
 pytestmark = pytest.mark.extended
 
 _LOADED = """\
@@ -25,7 +27,7 @@ main(sys.argv[2:])
 
 def run(code: str, *arguments: str) -> subprocess.CompletedProcess[str]:
     command = [sys.executable, "-c", code, *arguments]
-    return subprocess.run(command, capture_output=True, text=True, timeout=120, check=False)
+    return subprocess.run(command, capture_output=True, text=True, timeout=TIMEOUT, check=False)
 
 
 def test_a_proxy_without_sealing_rules_loads_no_client_and_no_sealing_code() -> None:

@@ -36,6 +36,7 @@ from ciphermq.proxy.messages import (
     ToWorker,
 )
 from ciphermq.proxy.model import Configuration, Listener
+from support.waiting import TIMEOUT
 
 
 @contextmanager
@@ -221,7 +222,7 @@ async def test_an_unreadable_message_fails_its_request_at_once() -> None:
         return "neither true nor false"
 
     lost = asyncio.Event()
-    async with asyncio.timeout(30):
+    async with asyncio.timeout(TIMEOUT):
         with talking(wrong, Closed | DoSession, lost.set) as (asking, _):
             with pytest.raises(ProxyError, match="version"):
                 await asking.ask(ListSessions())

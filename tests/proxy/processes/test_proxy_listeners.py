@@ -15,6 +15,7 @@ from ciphermq.proxy.acceptor import Acceptor
 from ciphermq.proxy.model import Listener
 from ciphermq.proxy.supervisor.listeners import ListeningSockets, open_sockets, shares
 from ciphermq.testing.processes import free_port
+from support.waiting import TIMEOUT
 
 
 def ports(sockets: list[socket.socket]) -> set[int]:
@@ -108,7 +109,7 @@ class Door:
         return (await asyncio.open_connection("127.0.0.1", self.listener.port))[1]
 
     async def has(self, number: int) -> None:
-        async with asyncio.timeout(60):
+        async with asyncio.timeout(TIMEOUT):
             while len(self.inside) < number:
                 await asyncio.sleep(0.005)
 

@@ -18,7 +18,7 @@ from ciphermq.proxy.supervisor.takeover import Takeover
 from proxy.helpers.running import alive, children, command, route, said
 from support.rabbit.amqp import Broker, Client, connect
 from support.rabbit.proxy import Proxy
-from support.waiting import until_async
+from support.waiting import scaled, until_async
 
 pytestmark = pytest.mark.extended
 
@@ -60,7 +60,7 @@ async def test_one_session_is_ended_and_the_other_stays() -> None:
         old, number, new, _ = await old_and_new(proxy, port)
         await command(proxy, "SESSION", str(number), "DISCONNECT_GRACEFUL")
         assert (await old.closed()).reply == 320
-        assert await asyncio.to_thread(proxy.process.wait, 60) == 0
+        assert await asyncio.to_thread(proxy.process.wait, scaled(60)) == 0
         assert await new.echoed()
         assert len(await sessions(proxy)) == 1
         assert "not found" in await said(proxy.socket, f"SESSION {number} PAUSE")
@@ -99,7 +99,7 @@ async def test_exit_closes_the_clients_of_predecessor_and_successor() -> None:
         await command(proxy, "EXIT")
         for client in (old, new):
             assert "stopping" in (await client.closed()).text
-        assert await asyncio.to_thread(proxy.process.wait, 60) == 0
+        assert await asyncio.to_thread(proxy.process.wait, scaled(60)) == 0
 
 
 async def test_a_restart_after_a_restart_leaves_all_of_them_in_reach() -> None:
@@ -121,7 +121,7 @@ async def test_a_predecessor_that_is_killed_is_no_hindrance() -> None:
         workers = children(proxy.process.pid)
         old, _, new, _ = await old_and_new(proxy, port)
         os.kill(proxy.process.pid, signal.SIGKILL)
-        await asyncio.to_thread(proxy.process.wait, 60)
+        await asyncio.to_thread(proxy.process.wait, scaled(60))
         await until_async(lambda: len(proxy.json("CONN")) == 1)
         await command(proxy, "DATACENTER", "SET", "elsewhere")
         assert await new.echoed()
@@ -134,7 +134,7 @@ async def test_a_service_manager_that_ends_all_processes_cuts_nobody_off() -> No
         old, _, new, _ = await old_and_new(proxy, port)
         proxy.process.send_signal(signal.SIGTERM)
         assert "stopping" in (await old.closed()).text
-        assert await asyncio.to_thread(proxy.process.wait, 60) == 0
+        assert await asyncio.to_thread(proxy.process.wait, scaled(60)) == 0
         assert "ended at once" not in proxy.output
         assert await new.echoed()
 

@@ -22,7 +22,7 @@ from proxy.helpers.running import alive, children, command, connected_to_both, r
 from support.rabbit.amqp import Broker, Closed, connect
 from support.rabbit.proxy import Proxies, Proxy
 from support.suite.soak import soak_only
-from support.waiting import until_async
+from support.waiting import scaled, until_async
 
 
 async def test_two_workers_serve_under_one_control(proxy_pool: Proxies) -> None:
@@ -116,7 +116,7 @@ async def test_the_end_is_told_to_clients(how: str) -> None:
             reasons = await asyncio.gather(*(client.closed() for client in clients))
             assert {one.reply for one in reasons} == {320}
             assert all("stopping" in one.text for one in reasons)
-            assert await asyncio.to_thread(proxy.process.wait, 60) == 0
+            assert await asyncio.to_thread(proxy.process.wait, scaled(60)) == 0
             assert not proxy.socket.exists()
             assert list(proxy.directory.glob("*.handover")) == []
 
@@ -130,7 +130,7 @@ async def test_a_client_that_ignores_the_close_is_cut_off_after_the_drain_time()
             await command(proxy, "TIMEOUT", "SET", "close_ok", "60")
             client = await connect(port)
             proxy.process.send_signal(signal.SIGTERM)
-            assert await asyncio.to_thread(proxy.process.wait, 60) == 0
+            assert await asyncio.to_thread(proxy.process.wait, scaled(60)) == 0
             assert b"stopping" in await client.reader.read()
 
 
@@ -218,7 +218,7 @@ async def test_a_restart_drops_nothing(workers: int) -> None:
                 assert load.failures == []
                 for client in held:
                     await client.close()
-                assert await asyncio.to_thread(proxy.process.wait, 60) == 0
+                assert await asyncio.to_thread(proxy.process.wait, scaled(60)) == 0
                 assert await (await connect(port)).echoed()
                 successor.terminate()
                 assert await successor.wait() == 0
@@ -236,7 +236,7 @@ async def test_sessions_that_stay_are_closed_at_the_drain_timeout() -> None:
                 await successor.stdout.readline()
                 reason = await client.closed()
                 assert (reason.reply, "replaced" in reason.text) == (320, True)
-                assert await asyncio.to_thread(proxy.process.wait, 60) == 0
+                assert await asyncio.to_thread(proxy.process.wait, scaled(60)) == 0
 
 
 @pytest.mark.extended
@@ -307,7 +307,7 @@ async def test_signal_usr2_starts_the_successor() -> None:
             assert await client.echoed()
             fresh = await connect(port)
             await client.close()
-            assert await asyncio.to_thread(proxy.process.wait, 60) == 0
+            assert await asyncio.to_thread(proxy.process.wait, scaled(60)) == 0
             assert await fresh.echoed()
             assert await said(proxy.socket, "EXIT") == ""
             assert (await fresh.closed()).reply == 320

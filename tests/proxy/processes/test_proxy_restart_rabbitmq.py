@@ -18,7 +18,7 @@ from proxy.helpers.running import alive, children, command
 from proxy.helpers.traffic import Consumer, Publisher
 from support.rabbit.proxy import Proxy
 from support.rabbit.rabbitmq import Node
-from support.waiting import until_async
+from support.waiting import TIMEOUT, scaled, until_async
 
 pytestmark = pytest.mark.extended
 
@@ -48,7 +48,7 @@ async def working(url: str, queue: str) -> AsyncIterator[tuple[Publisher, Consum
 async def finish(publisher: Publisher, consumer: Consumer) -> None:
     """Check that every message is published and received in order, apart from duplicates."""
     publisher.allow(COUNT)
-    async with asyncio.timeout(100):
+    async with asyncio.timeout(TIMEOUT):
         while not (publisher.done and consumer.done):
             await asyncio.sleep(0.02)
     assert sorted(consumer.in_order) == list(range(COUNT))
@@ -68,7 +68,7 @@ async def test_a_restart_under_load_loses_nothing(blue: Node) -> None:
                 publisher.allow(2 * COUNT // 3)
                 assert successor.stdout is not None
                 assert b"ready" in await successor.stdout.readline()
-                assert await asyncio.to_thread(proxy.process.wait, 60) == 0
+                assert await asyncio.to_thread(proxy.process.wait, scaled(60)) == 0
                 await finish(publisher, consumer)
                 assert publisher.connections >= 2
                 assert consumer.connections >= 2
@@ -104,7 +104,7 @@ async def test_a_restart_goes_unnoticed_by_clients(blue: Node) -> None:
                 assert running.newcomers.refused == []
                 assert set(running.books.connections.values()) == {1}
             # Its last session has ended: it exits long before its drain timeout.
-            assert await asyncio.to_thread(proxy.process.wait, 60) == 0
+            assert await asyncio.to_thread(proxy.process.wait, scaled(60)) == 0
         finally:
             await command(proxy, "EXIT")
         await until_async(lambda: not proxy.socket.exists())
@@ -118,7 +118,7 @@ async def test_a_restart_with_a_short_drain_loses_nothing(blue: Node) -> None:
         try:
             async with at_work(blue.url(vhost.name, port=proxy.listen()), "ledger") as running:
                 await command(proxy, "RESTART")
-                assert await asyncio.to_thread(proxy.process.wait, 60) == 0
+                assert await asyncio.to_thread(proxy.process.wait, scaled(60)) == 0
                 await running.progress()
                 await running.finish()
                 assert set(running.books.connections.values()) == {2}

@@ -23,7 +23,7 @@ from proxy.helpers.running import command, route, said
 from support.rabbit.amqp import Broker, connect
 from support.rabbit.proxy import Proxy
 from support.user.terminal import Terminal
-from support.waiting import until_async
+from support.waiting import scaled, until_async
 
 pytestmark = pytest.mark.extended
 
@@ -174,7 +174,7 @@ def test_two_signals_at_once_are_one_request() -> None:
     with Proxy() as proxy:
         for number in (signal.SIGSTOP, signal.SIGINT, signal.SIGTERM, signal.SIGCONT):
             proxy.process.send_signal(number)
-        assert proxy.process.wait(60) == 0
+        assert proxy.process.wait(scaled(60)) == 0
 
 
 def has_ended(pid: int) -> bool:
@@ -199,7 +199,7 @@ async def test_a_second_stop_request_ends_the_proxy_at_once() -> None:
                 os.kill(worker, signal.SIGSTOP)
             await asyncio.sleep(2 * SAME_REQUEST)
             proxy.process.send_signal(signal.SIGTERM)
-            assert await asyncio.to_thread(proxy.process.wait, 60) == 1
+            assert await asyncio.to_thread(proxy.process.wait, scaled(60)) == 1
             assert "ended at once" in proxy.output
             assert "continues" not in proxy.output
             await until_async(lambda: all(map(has_ended, workers)))

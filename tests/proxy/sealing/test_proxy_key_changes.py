@@ -13,7 +13,7 @@ from pika.exceptions import ChannelClosedByBroker
 from ciphermq import amqp
 from ciphermq.testing.processes import free_port
 from support.key_changes.conformance import KeyChangeConformance
-from support.key_changes.holder import CLIENTS, COPY, TIMEOUT, NotSent
+from support.key_changes.holder import CLIENTS, COPY, NotSent
 from support.key_changes.without_broker import WithKeyFolders
 from support.rabbit.proxy import Proxy
 from support.rabbit.rabbitmq import Vhost
@@ -162,7 +162,7 @@ class ProxyHolder(WithKeyFolders):
             assert "locked out" not in self.handled("shop")
             return self._take_refused("shop") == {"sender-revoked"}
 
-        until(is_refused, "shop's proxy has refused the message", seconds=TIMEOUT)
+        until(is_refused, "shop's proxy has refused the message")
 
 
 class TestSealingProxyKeyChanges(KeyChangeConformance):

@@ -17,6 +17,7 @@ from pika.exceptions import ChannelClosedByBroker, ProbableAccessDeniedError
 from ciphermq.amqp import property_list
 from ciphermq.testing.processes import free_port
 from support.rabbit.rabbitmq import Vhost, wait_until
+from support.waiting import TIMEOUT
 
 pytestmark = pytest.mark.extended
 
@@ -42,7 +43,7 @@ def test_an_order_is_unreadable_in_rabbitmq(shop, vhost: Vhost) -> None:
         channel.basic_nack(method.delivery_tag)
     with shop.channel("billing", vhost.name) as channel:
         got = []
-        for method, properties, body in channel.consume("billing", inactivity_timeout=10):
+        for method, properties, body in channel.consume("billing", inactivity_timeout=TIMEOUT):
             got.append(body)
             assert properties.headers.pop("x-ciphermq-sender") == "shop"
             properties.headers.pop("x-ciphermq-id")
@@ -81,7 +82,7 @@ def test_what_has_no_rule_is_not_sent(shop, vhost: Vhost) -> None:
 def test_a_client_that_connects_while_the_first_rule_is_set(shop, vhost: Vhost) -> None:
     with shop.channel(None, vhost.name) as channel:
         channel.queue_declare("billing")
-    with socket.create_connection(("127.0.0.1", shop.ports["shop"]), timeout=30) as client:
+    with socket.create_connection(("127.0.0.1", shop.ports["shop"]), timeout=TIMEOUT) as client:
 
         def send(*sent: pamqp.base.Frame | ContentHeader | ContentBody) -> None:
             client.sendall(b"".join(pamqp.frame.marshal(each, 1) for each in sent))

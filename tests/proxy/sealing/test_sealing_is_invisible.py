@@ -11,6 +11,7 @@ import pytest
 
 import amqp
 from support.rabbit.rabbitmq import Vhost, wait_until
+from support.waiting import TIMEOUT
 
 pytestmark = pytest.mark.extended
 
@@ -34,7 +35,7 @@ def fill(shop, vhost: Vhost, *bodies: bytes) -> None:
 
 
 def messages(channel, count: int) -> Iterator[tuple[int, bytes]]:
-    deliveries = channel.consume("q", inactivity_timeout=60)
+    deliveries = channel.consume("q", inactivity_timeout=TIMEOUT)
     for _ in range(count):
         method, _, body = next(deliveries)
         assert method is not None

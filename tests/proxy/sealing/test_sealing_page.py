@@ -19,7 +19,7 @@ from ciphermq.testing.processes import free_port
 from support.queues.background import background_broker
 from support.rabbit.rabbitmq import Node, Vhost
 from support.user import pages
-from support.waiting import until
+from support.waiting import TIMEOUT, until
 
 pytestmark = pytest.mark.extended
 
@@ -147,7 +147,7 @@ def _run(program: str, directory: Path, environment: dict[str, str]) -> str:
         cwd=directory,
         capture_output=True,
         text=True,
-        timeout=100,
+        timeout=TIMEOUT,
         check=False,
     )
     assert ended.returncode == 0, ended.stderr

@@ -9,6 +9,7 @@ import pytest
 
 from ciphermq.proxy.session.endpoint import Endpoint, prepare
 from ciphermq.proxy.session.liveness import PeerWatch, watch_peer
+from support.waiting import TIMEOUT
 
 
 async def connected() -> tuple[Endpoint, socket.socket]:
@@ -52,7 +53,7 @@ async def test_an_aborted_socket_reads_as_end_of_stream() -> None:
     ended: asyncio.Future[int | None] = asyncio.get_running_loop().create_future()
     end.on_readable(lambda: ended.set_result(end.receive()))
     end.abort(TimeoutError(110, "Connection timed out"))
-    async with asyncio.timeout(30):
+    async with asyncio.timeout(TIMEOUT):
         assert await ended == 0
     assert end.error is not None
     assert end.error.strerror == "Connection timed out"

@@ -13,7 +13,7 @@ from ciphermq.testing.processes import free_port
 from proxy.helpers.running import command, connected_to_both, route, said
 from support.rabbit.amqp import HEADER, Broker, Closed, body, connect, read_method
 from support.rabbit.proxy import Proxies, Proxy
-from support.waiting import until_async
+from support.waiting import scaled, until_async
 
 pytestmark = pytest.mark.extended
 
@@ -157,7 +157,7 @@ async def test_no_password_is_ever_logged(tmp_path: Path) -> None:
             broken.writer.write(b"\xff" * 64)
             await broken.reader.read()
             proxy("EXIT")
-            await asyncio.to_thread(proxy.process.wait, 60)
+            await asyncio.to_thread(proxy.process.wait, scaled(60))
             for text in (proxy.output, *(path.read_text() for path in tmp_path.iterdir())):
                 assert "Starting connection" in text
                 assert "xyzzy" not in text
@@ -242,7 +242,7 @@ async def test_a_restart_keeps_what_was_saved() -> None:
             port = route(proxy, broker)
             await command(proxy, "CONFIG", "SAVE")
             await command(proxy, "EXIT")
-            await asyncio.to_thread(proxy.process.wait, 60)
+            await asyncio.to_thread(proxy.process.wait, scaled(60))
         with Proxy("--config", str(config)) as proxy:
             assert await (await connect(port)).echoed()
             await command(proxy, "MAP", "UNMAP", "/")

@@ -26,7 +26,7 @@ from ciphermq.testing.processes import free_port
 from proxy.helpers.recording_proxy import RecordingProxy
 from support.machine.names import NAME, Name
 from support.machine.silence import silent
-from support.waiting import until_async
+from support.waiting import TIMEOUT, until_async
 
 GOOD, SILENT, REFUSING = "127.0.0.1", "127.0.0.2", "127.0.0.3"
 FILE = f'backends.b = {{ datacenter = "dc", host = "{NAME}", port = 1%s }}'
@@ -128,7 +128,7 @@ async def test_a_hanging_name_server_does_not_delay_the_failover_from_a_refusing
         reaching = asyncio.ensure_future(reached(backend(port, known), 3600))
         await asked.wait()
     with pytest.raises(ConnectFailed, match=known):
-        await asyncio.wait_for(reaching, 20)
+        await asyncio.wait_for(reaching, TIMEOUT)
 
 
 # --- the supervisor -------------------------------------------------------------------------------

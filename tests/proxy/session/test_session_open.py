@@ -28,6 +28,7 @@ from proxy.helpers.sessions import (
     method,
     tune_ok,
 )
+from support.waiting import TIMEOUT
 
 SOON = 0.2
 """A timeout, in seconds, that a test waits for."""
@@ -47,7 +48,7 @@ def only(rig: Rig) -> ProxySession:
 async def swallow(peer: Peer, size: int) -> str:
     """Read this many bytes, and return their hash."""
     digest = hashlib.sha256()
-    async with asyncio.timeout(60):
+    async with asyncio.timeout(TIMEOUT):
         while size:
             data = await peer.reader.read(min(size, 1 << 20))
             assert data, "the stream ended too soon"
@@ -599,7 +600,7 @@ async def test_what_a_broker_sends_stays_there_when_a_held_client_is_gone() -> N
         def lost() -> int:
             return only(rig).counts()[1].bytes - before
 
-        async with asyncio.timeout(60):
+        async with asyncio.timeout(TIMEOUT):
             while peer.writer.transport.get_write_buffer_size() < 1 << 20:
                 peer.send(message * 100)
                 await asyncio.sleep(0)

@@ -39,6 +39,7 @@ from proxy.helpers.sessions import (
     start_ok,
 )
 from support.security.certificates import Certificates
+from support.waiting import TIMEOUT
 
 ALL = HEADER + START_OK + TUNE_OK + OPEN
 SOON = 0.2
@@ -76,7 +77,7 @@ def server_context(certificates: Certificates) -> ssl.SSLContext:
 
 async def swallow(peer: Peer, size: int) -> str:
     digest = hashlib.sha256()
-    async with asyncio.timeout(60):
+    async with asyncio.timeout(TIMEOUT):
         while size:
             data = await peer.reader.read(min(size, 1 << 20))
             assert data

@@ -32,7 +32,7 @@ from support.sql.postgres import (
     database_link,
     pgbouncer,
 )
-from support.waiting import until_async
+from support.waiting import TIMEOUT, until_async
 
 pytestmark = pytest.mark.extended
 
@@ -79,7 +79,7 @@ async def test_a_host_that_hangs_does_not_hide_the_next(
     monkeypatch.setattr(postgres_pool, "DATABASE_TIMEOUT", 3600.0)
     monkeypatch.setattr(postgres_primary, "_HEAD_START", 0.05)
     link.flowing.clear()
-    async with asyncio.timeout(120):
+    async with asyncio.timeout(TIMEOUT):
         catalog = await start(host=[f"127.0.0.1:{port}" for port in (link.port, server.port)])
     await catalog.put_key("a", 1, b"record")
 
@@ -213,7 +213,7 @@ async def test_while_the_database_hangs_nothing_waits_for_it(
     monkeypatch.setattr(postgres_primary, "require_writable", check_with_short_timeout)
     server.freeze()
     try:
-        async with asyncio.timeout(120):
+        async with asyncio.timeout(TIMEOUT):
             assert await catalog.get_key("a", cached=True) == b"record"  # it was waiting
             assert catalog.stats()["available"] == 0
             assert await catalog.get_key("a", cached=True) == b"record"

@@ -15,7 +15,6 @@ from ciphermq.server.catalog.pending import PendingRows
 from support.machine.cutting import cutting
 from support.sql.catalog_kit import (
     NOW_MS,
-    TIMEOUT,
     Opener,
     all_written,
     availability,
@@ -31,7 +30,7 @@ from support.sql.postgres import (
     PASSWORD,
     Postgres,
 )
-from support.waiting import until_async
+from support.waiting import TIMEOUT, until_async
 
 pytestmark = pytest.mark.extended
 

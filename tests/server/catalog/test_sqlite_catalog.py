@@ -22,14 +22,8 @@ from ciphermq.server.catalog import (
 from ciphermq.server.catalog.copying import check_catalog, copy_catalog
 from server.helpers.catalog_conformance import CatalogConformance
 from support.machine.small_disk import small_disk
-from support.sql.catalog_kit import (
-    NOW_MS,
-    TIMEOUT,
-    Opener,
-    publication,
-    short_intervals,
-    sqlite_opener,
-)
+from support.sql.catalog_kit import NOW_MS, Opener, publication, short_intervals, sqlite_opener
+from support.waiting import TIMEOUT
 
 __all__ = ["short_intervals"]
 

@@ -36,7 +36,7 @@ from support.queues.engine_kit import (
     publish,
     v1_message,
 )
-from support.waiting import until_async
+from support.waiting import TIMEOUT, until_async
 
 Open = Callable[..., Awaitable[EmbeddedEngine]]
 
@@ -100,7 +100,7 @@ async def test_an_ack_is_written_with_the_next_batch(
     await asyncio.sleep(0.05)
     assert not ack.done()
     await publish(engine, batch())
-    await asyncio.wait_for(ack, 60)
+    await asyncio.wait_for(ack, TIMEOUT)
 
 
 async def test_an_ack_that_was_written_with_a_batch_leaves_no_timer_for_later_acks(
@@ -122,7 +122,7 @@ async def test_an_ack_that_was_written_with_a_batch_leaves_no_timer_for_later_ac
     await asyncio.sleep(0.3)
     assert not second.done()
     await publish(engine, batch())
-    await asyncio.wait_for(second, 60)
+    await asyncio.wait_for(second, TIMEOUT)
 
 
 async def test_the_end_of_a_consumer_writes_its_acks(
@@ -135,7 +135,7 @@ async def test_the_end_of_a_consumer_writes_its_acks(
     await until_async(lambda: len(consumer.got) == 1, "the batch")
     ack = asyncio.ensure_future(engine.ack(consumer, consumer.got[0].tag, None))
     await engine.cancel(number, release=True)
-    await asyncio.wait_for(ack, 60)
+    await asyncio.wait_for(ack, TIMEOUT)
 
 
 @pytest.mark.needs("v1")
@@ -147,7 +147,7 @@ async def test_an_ack_of_1x_is_written_at_once(
     _, consumer = await consume(engine, v1=True)
     await publish(engine, v1_message("one"))
     await until_async(lambda: len(consumer.got) == 1, "the message")
-    await asyncio.wait_for(engine.ack(consumer, consumer.got[0].tag, None), 60)
+    await asyncio.wait_for(engine.ack(consumer, consumer.got[0].tag, None), TIMEOUT)
 
 
 async def test_acks_that_wait_are_written_before_the_end(
@@ -218,7 +218,7 @@ async def test_reading_ahead_is_bounded(running: Open) -> None:
     await publish(engine, *[batch(size=size) for _ in range(12)])
     _, consumer = await consume(engine)
     most = 0
-    async with asyncio.timeout(20):
+    async with asyncio.timeout(TIMEOUT):
         while len(consumer.got) < 12:
             await asyncio.sleep(0)
             most = max(most, engine.stats()["deliveries"] - len(consumer.got))
@@ -234,7 +234,7 @@ async def test_a_consumer_that_ends_during_a_disk_read_gets_no_delivery(
     read, ended = engine._payloads._read_all, threading.Event()
 
     def read_when_it_has_ended(*arguments: Any) -> Any:
-        assert ended.wait(20)
+        assert ended.wait(TIMEOUT)
         return read(*arguments)
 
     monkeypatch.setattr(engine._payloads, "_read_all", read_when_it_has_ended)
@@ -284,7 +284,7 @@ async def test_a_damaged_batch_is_set_aside_and_reported(running: Open, tmp_path
     await until_async(lambda: len(consumer.got) == 4, "the others")
     assert consumer.ids() == [sent[n].header.batch_id for n in (0, 1, 3, 4)]
     assert engine.stats()["damaged_deliveries"] == 1
-    async with asyncio.timeout(20):
+    async with asyncio.timeout(TIMEOUT):
         while engine.queue("dead.q") is None or not await engine.peek("dead.q", batches=5):
             await asyncio.sleep(0.002)
     (seen,) = await engine.peek("dead.q", batches=5)
@@ -441,7 +441,7 @@ async def test_a_full_disk_is_logged_once_and_so_is_its_end(
             await engine.publish(batch(size=5000))
     assert levels() == ["ERROR"]
     files.full = False
-    async with asyncio.timeout(20):
+    async with asyncio.timeout(TIMEOUT):
         while len(levels()) < 2:
             with contextlib.suppress(NoSpace):
                 await engine.publish(batch())
@@ -465,7 +465,7 @@ async def test_a_full_disk_refuses_publishes_and_nothing_else(running: Open) -> 
     assert engine.stats()["refused_no_space_batches"] == 2
     files.full = False
     await engine.ack(owner, got.tag, None)
-    async with asyncio.timeout(20):
+    async with asyncio.timeout(TIMEOUT):
         while True:
             try:
                 confirmed = await engine.publish(refused)
@@ -488,7 +488,7 @@ async def test_space_that_is_back_at_once_lets_nothing_overtake(running: Open) -
         def pwritev(self, fd: int, buffers, offset: int) -> int:  # type: ignore[no-untyped-def]
             if self.full:
                 loop.call_soon_threadsafe(publish_second)
-                assert published.wait(20)
+                assert published.wait(TIMEOUT)
                 self.full = False
                 raise OSError(errno.ENOSPC, "No space left on device")
             return super().pwritev(fd, buffers, offset)

@@ -22,9 +22,9 @@ from ciphermq.server.engine.embedded import EmbeddedEngine, EmbeddedOptions, Sto
 from ciphermq.server.engine.embedded.checkpoints import Checkpoint
 from ciphermq.server.engine.interface import PublishRequest
 from server.helpers.engine_disk import MoodyFiles
-from support.queues.engine_kit import WAIT, batch, fetch, publish
+from support.queues.engine_kit import batch, fetch, publish
 from support.suite.parts import TESTS
-from support.waiting import until_async
+from support.waiting import TIMEOUT, until_async
 
 pytestmark = pytest.mark.extended
 
@@ -408,7 +408,7 @@ async def test_a_start_needs_no_right_to_the_cache(
 async def churn(engine: EmbeddedEngine, condition: Callable[[], bool]) -> None:
     """Publish to another queue and empty it, until the journal is compacted far enough."""
     await engine.declare_queue(QueueSpec("other"))
-    async with asyncio.timeout(WAIT):
+    async with asyncio.timeout(TIMEOUT):
         while not condition():
             await publish(engine, *[batch("other", size=4000) for _ in range(10)])
             await take(engine, 10, "other")
@@ -465,7 +465,7 @@ async def test_what_expires_in_pages_becomes_dead_letters_and_comes_back(start: 
         "all to expire",
     )
     dead = await fetch(engine, "dead.brief", messages=200)
-    async with asyncio.timeout(WAIT):
+    async with asyncio.timeout(TIMEOUT):
         while len(dead) < 200:  # the last ones may still be on their way to the disk
             await asyncio.sleep(0.01)
             dead += await fetch(engine, "dead.brief", messages=200)

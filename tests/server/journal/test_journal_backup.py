@@ -17,6 +17,7 @@ from ciphermq.server.journal.format import BLOCK_SIZE, new_header
 from ciphermq.server.journal.segments import segment_path
 from ciphermq.server.journal.tools import verify
 from server.helpers.journal_harness import Threaded, drop_as_a_broker
+from support.waiting import TIMEOUT
 
 
 def test_a_copy_of_a_log_at_rest_is_the_log(tmp_path: Path) -> None:
@@ -58,7 +59,7 @@ def test_a_copy_of_a_running_log_holds_what_was_confirmed_before(tmp_path: Path)
                 for number, location in list(owner.durable):
                     if location is not None and location.segment == segment and not number % 50:
                         owner.journal.append(2, b"copy %d" % number, owner.journal.read(location))
-                owner.journal.drop_oldest(segment).result(30)
+                owner.journal.drop_oldest(segment).result(TIMEOUT)
 
     thread = threading.Thread(target=work)
     thread.start()

@@ -33,6 +33,7 @@ from server.helpers.journal_harness import (
     segment_contents,
 )
 from support.queues.journal_faults import SimDisk, distinct
+from support.waiting import TIMEOUT
 
 BOUNDS = DIRECTORY / "bounds"
 Loss = Callable[[Log], Path]
@@ -328,7 +329,7 @@ def written(directory: Path) -> Threaded:
     for _ in range(100):
         owner.journal.append(1, b"meta", bytes(3 * KIB))
     while owner.journal.pending_bytes:
-        assert owner.durable.acquire(timeout=30)
+        assert owner.durable.acquire(timeout=TIMEOUT)
     return owner
 
 
@@ -349,7 +350,7 @@ def test_an_idle_journal_notices_that_an_end_is_deleted(tmp_path: Path, index: i
     path = sorted((tmp_path / "log").glob("segment-*"))[index]
     path.unlink()
     owner.journal.probe()
-    assert owner.failed.wait(30)
+    assert owner.failed.wait(TIMEOUT)
     owner.journal.close()
     assert str(path) in str(owner.failure)
     assert "journal repair" in str(owner.failure)

@@ -20,6 +20,7 @@ from ciphermq.server.journal.reserve import Reserve, free_space_for_start
 from ciphermq.server.journal.segments import list_segments
 from server.helpers.journal_harness import DIRECTORY, Owner, Threaded, found_on
 from support.queues.journal_faults import SimDisk
+from support.waiting import TIMEOUT
 
 
 def fail_at(call: int, error: int) -> Callable[[str, int], OSError | None]:
@@ -138,10 +139,10 @@ def test_a_reserve_that_cannot_be_made_stops_the_start_and_leaves_nothing_open()
 def test_a_vanished_directory_stops_the_next_segment(tmp_path: Path) -> None:
     owner = Threaded(tmp_path / "log")
     owner.journal.append(1, b"", b"x" * 1000)
-    assert owner.durable.acquire(timeout=30)
+    assert owner.durable.acquire(timeout=TIMEOUT)
     shutil.rmtree(tmp_path / "log")
     owner.journal.append(1, b"", b"x" * 100_000)
-    assert owner.failed.wait(30)
+    assert owner.failed.wait(TIMEOUT)
     assert str(tmp_path / "log") in str(owner.failure)
     owner.journal.close()
 
@@ -151,12 +152,12 @@ def test_a_vanished_directory_is_noticed_within_a_segment(tmp_path: Path) -> Non
     shutil.rmtree(tmp_path / "log")
     (tmp_path / "log").mkdir()
     owner.journal.append(1, b"", b"x" * 1000)
-    assert owner.durable.acquire(timeout=30)
+    assert owner.durable.acquire(timeout=TIMEOUT)
     shutil.rmtree(tmp_path / "log")
     assert owner.journal._writer is not None
     owner.journal._writer._next_check = 0.0  # a second later
     owner.journal.append(1, b"", b"x" * 1000)
-    assert owner.failed.wait(30)
+    assert owner.failed.wait(TIMEOUT)
     assert "deleted" in str(owner.failure)
     owner.journal.close()
 

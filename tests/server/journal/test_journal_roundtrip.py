@@ -11,6 +11,7 @@ import pytest
 from ciphermq._common.limits import KIB
 from ciphermq.errors import JournalInUse, UsageError
 from ciphermq.server.journal import Journal, Location
+from support.waiting import TIMEOUT
 
 
 def _ignore(*_: object) -> None:
@@ -42,7 +43,9 @@ class Owner:
 
     def wait(self, lsn: int) -> None:
         with self._moved:
-            assert self._moved.wait_for(lambda: self.durable and self.durable[-1][0] >= lsn, 30)
+            assert self._moved.wait_for(
+                lambda: self.durable and self.durable[-1][0] >= lsn, TIMEOUT
+            )
 
 
 def test_what_was_appended_comes_back_in_order(tmp_path: Path) -> None:
@@ -93,7 +96,7 @@ def test_a_segment_is_dropped_when_its_payloads_are_released(tmp_path: Path) -> 
             owner.journal.release(location)
     dropped = 0
     while (segment := owner.journal.oldest_due()) is not None:
-        owner.journal.drop_oldest(segment).result(30)
+        owner.journal.drop_oldest(segment).result(TIMEOUT)
         dropped += 1
     assert dropped >= 4
     assert owner.journal.stats().segments == len(list((tmp_path / "log").glob("segment-*")))

@@ -18,6 +18,7 @@ from server.helpers.journal_harness import (
     drop_as_a_broker,
     segment_contents,
 )
+from support.waiting import TIMEOUT
 
 
 def test_a_good_log_is_counted() -> None:
@@ -77,7 +78,7 @@ def test_a_running_journal_can_be_verified(tmp_path: Path) -> None:
     for _ in range(30):
         for _ in range(10):
             owner.journal.append(1, b"meta", b"x" * 3000)
-        assert owner.durable.acquire(timeout=30)
+        assert owner.durable.acquire(timeout=TIMEOUT)
         assert verify(tmp_path / "log").problems == []
         assert stats(tmp_path / "log")[0].first_lsn == 1
     owner.journal.close()

@@ -23,6 +23,7 @@ from ciphermq.server.journal.segments import (
 )
 from server.helpers.journal_harness import DIRECTORY, Owner, Threaded, segment_contents
 from support.queues.journal_faults import SimDisk
+from support.waiting import TIMEOUT
 
 
 def filled(live: int, segments: int = 8, snapshot: int = 0) -> SegmentUsage:
@@ -163,7 +164,7 @@ def test_many_segments_are_read_with_few_descriptors(tmp_path: Path) -> None:
     for _ in range(200):
         owner.journal.append(1, b"meta", bytes(5000))
     for _ in range(400):
-        assert owner.durable.acquire(timeout=30)
+        assert owner.durable.acquire(timeout=TIMEOUT)
     owner.journal.close()
     assert len(list_segments(OsFiles(), tmp_path / "log")) == 200
     readers = Readers(OsFiles(), tmp_path / "log")

@@ -16,6 +16,7 @@ from ciphermq.server.access.policy import BROKER, RIGHTS, Access, Resource, Reso
 from ciphermq.server.settings import AccessRule, AccessSection
 from ciphermq.server.settings.access_rules import ACTIONS
 from support.queues.server_rig import batch
+from support.waiting import TIMEOUT
 
 
 def rule(actions="consume", objects="queue:jobs", **more):
@@ -131,7 +132,7 @@ async def test_a_refusal_is_logged_again_in_the_next_interval(caplog, monkeypatc
     for lines in (2, 4):
         for _ in range(3):
             log.note("bob", "the reason")
-        async with asyncio.timeout(60):
+        async with asyncio.timeout(TIMEOUT):
             while len(caplog.messages) < lines:
                 await asyncio.sleep(0)
     assert ["times=2" in each for each in caplog.messages] == [False, True] * 2

@@ -28,6 +28,7 @@ from ciphermq.server.settings import AccessRule, load_server_settings
 from support.queues.broker import running_broker
 from support.queues.deployment import Deployment, make_deployment
 from support.queues.server_rig import Client, Rig, batch
+from support.waiting import TIMEOUT
 
 pytestmark = pytest.mark.extended
 
@@ -148,7 +149,7 @@ async def live(own: Deployment) -> AsyncIterator[Rig]:
 
 
 async def until(rig: Rig, counter: str, count: int) -> None:
-    async with asyncio.timeout(20):
+    async with asyncio.timeout(TIMEOUT):
         while rig.broker.server.status()["server"][counter] < count:
             await asyncio.sleep(0.01)
 
@@ -174,7 +175,7 @@ async def test_rules_are_taken_over_and_a_bad_file_is_refused_whole(
     assert await alice.ask(Purge, queue="jobs") == 0
     # When the former rules are restored, the log says so, although nothing changes.
     own.config.write_text(plain + RULES)
-    async with asyncio.timeout(20):
+    async with asyncio.timeout(TIMEOUT):
         while "good again" not in caplog.text:
             await asyncio.sleep(0.01)
     # Without the rule, the consumer is cancelled, and its unacked message is requeued.

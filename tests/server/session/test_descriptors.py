@@ -15,6 +15,7 @@ import pytest
 import ciphermq.sync
 from ciphermq.testing.processes import CommandProcess, free_port
 from support.queues.deployment import make_deployment
+from support.waiting import TIMEOUT
 
 pytestmark = pytest.mark.extended
 
@@ -37,7 +38,7 @@ def test_the_journal_goes_on_when_connections_use_up_the_descriptors(tmp_path: P
             stack.enter_context(socket.create_connection(("127.0.0.1", port))) for _ in range(400)
         ]
         segments = deployment.server_dir / "data" / "journal"
-        deadline = time.monotonic() + 60
+        deadline = time.monotonic() + TIMEOUT
         while len(list(segments.glob("segment-*"))) < 2:
             assert time.monotonic() < deadline
             alice.sender("alice").send_many([bytes(1_000_000)] * 10)

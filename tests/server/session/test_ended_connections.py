@@ -20,7 +20,7 @@ from ciphermq.protocol.cmq2.frames import DeliverFrame, Hello, PublishFrame
 from ciphermq.transport.dialler import dial
 from ciphermq.transport.message_connection import ignore
 from support.queues.server_rig import batch
-from support.waiting import until_async
+from support.waiting import scaled, until_async
 
 pytestmark = pytest.mark.parametrize(
     "zmq",
@@ -93,7 +93,7 @@ async def test_the_tls_state_of_a_refused_handshake_is_freed(rig, zmq, openssl_o
     url = rig.broker.zmq_url if zmq else rig.broker.url
     with pytest.raises(TlsFailed):
         await dial(url, without_certificate, hello=Hello(), on_frame=ignore, on_lost=ignore)
-    await until_async(lambda: not openssl_objects, seconds=30)
+    await until_async(lambda: not openssl_objects, seconds=scaled(30))
 
 
 async def test_an_incomplete_frame_is_freed(rig, zmq):

@@ -25,6 +25,7 @@ from support.queues.broker import Broker
 from support.queues.deployment import Deployment, make_deployment
 from support.queues.server_rig import batch
 from support.user.browser import ENTER, TAB, Browser, browser
+from support.waiting import TIMEOUT
 
 pytestmark = [pytest.mark.slow, pytest.mark.extended]
 
@@ -55,7 +56,7 @@ def declare(broker: Broker, name: str) -> None:
     loop = broker.engine._loop
     asyncio.run_coroutine_threadsafe(
         broker.engine.declare_queue(QueueSpec(name=name)), loop
-    ).result(9)
+    ).result(TIMEOUT)
 
 
 async def publish(broker: Broker, queue: str, count: int) -> None:
@@ -132,7 +133,7 @@ def log_in(window: Browser, broker: Broker) -> None:
 def test_an_administrator_purges_a_queue_whatever_its_name(window: Browser, broker: Broker) -> None:
     name = "pay $& $` $' {} ?a=b#c"
     declare(broker, name)
-    asyncio.run_coroutine_threadsafe(publish(broker, name, 3), broker.engine._loop).result(30)
+    asyncio.run_coroutine_threadsafe(publish(broker, name, 3), broker.engine._loop).result(TIMEOUT)
     log_in(window, broker)
     assert window.run("document.querySelector('#said').hidden") is False
     window.click("a[href='#queues']")
@@ -218,7 +219,7 @@ def test_a_chart_has_axes_fills_its_width_and_tells_values(window: Browser, brok
             await publish(broker, "charted", 100)
             await history.note()
 
-    asyncio.run_coroutine_threadsafe(send_for_a_minute(), loop).result(30)
+    asyncio.run_coroutine_threadsafe(send_for_a_minute(), loop).result(TIMEOUT)
     window.look_like(1280, 800)
     window.complaints()
     window.open(f"{address(broker)}#queue?name=charted")
@@ -261,7 +262,7 @@ def test_the_page_fits_a_phone_has_two_themes_and_needs_no_mouse(
 
 
 def in_broker(broker: Broker, work: Coroutine[Any, Any, Any]) -> Any:
-    return asyncio.run_coroutine_threadsafe(work, broker.engine._loop).result(30)
+    return asyncio.run_coroutine_threadsafe(work, broker.engine._loop).result(TIMEOUT)
 
 
 def shows(window: Browser, text: str) -> None:

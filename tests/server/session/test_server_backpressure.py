@@ -16,6 +16,7 @@ from ciphermq.server.backpressure import Backpressure, ReadPause
 from ciphermq.server.sessions.session import Session
 from ciphermq.transport.options import LinkOptions
 from support.queues.server_rig import Rig, batch
+from support.waiting import TIMEOUT
 
 
 class SlowDisk:
@@ -132,7 +133,7 @@ async def test_backpressure_on_a_client_that_reads_no_answers(start, at_once: in
         assert channel.unsent < 1_500_000
     alice.link.resume_reading()
     for answer in answers:
-        async with asyncio.timeout(30):
+        async with asyncio.timeout(TIMEOUT):
             assert len(await answer) == 200
 
 
@@ -149,6 +150,6 @@ async def test_a_client_that_leaves_under_backpressure_is_forgotten(start) -> No
             alice.asking(List, what="queues")
         await asyncio.sleep(0.002)
     alice.link.abort()
-    async with asyncio.timeout(60):
+    async with asyncio.timeout(TIMEOUT):
         while not session.idle:
             await asyncio.sleep(0.01)

@@ -38,6 +38,7 @@ from ciphermq.transport.options import LinkOptions
 from support.queues.broker import Broker
 from support.queues.deployment import Deployment
 from support.queues.server_rig import Rig, batch, now_ms
+from support.waiting import TIMEOUT, scaled
 
 
 async def test_a_port_in_use_stops_the_start(rig: Rig, tmp_path) -> None:
@@ -100,7 +101,7 @@ async def test_stopping_does_not_wait_for_ever(start: Callable) -> None:
     await bob.ask(Consume, queue="bob", credit=1)
     await bob.until(lambda: bob.deliveries)
     bob.link.pause_reading()
-    async with asyncio.timeout(60):
+    async with asyncio.timeout(scaled(60)):
         await rig.broker.stop()
         await rig.broker.stop()
     assert not rig.broker.server.context.sessions
@@ -197,7 +198,7 @@ async def test_a_full_disk_refuses_publishes_and_still_delivers(running: Running
     assert "space" in alice.returned[1].message
     assert await alice.send(batch(to="bob")) == "after-refusal"
     running.disk.full = False
-    async with asyncio.timeout(20):
+    async with asyncio.timeout(TIMEOUT):
         while await alice.send(batch(to="bob"), restart=True) == "no-space":
             await asyncio.sleep(0.2)
     await bob.ask(Consume, queue="bob", credit=10)
@@ -279,6 +280,6 @@ async def test_a_lost_client_is_forgotten(rig: Rig) -> None:
     assert len(context.sessions) == 1
     alice.link.abort()
     assert isinstance(await alice.ended(), ConnectionLost | None)
-    async with asyncio.timeout(60):
+    async with asyncio.timeout(TIMEOUT):
         while context.sessions:
             await asyncio.sleep(0.01)

@@ -17,6 +17,7 @@ from ciphermq.transport.dialler import dial
 from support.machine.faketime import faketime_variables, needs_faketime
 from support.queues.deployment import make_deployment
 from support.queues.server_rig import Client, Rig, batch, now_ms
+from support.waiting import TIMEOUT
 
 HOUR = 3600
 MONTH = 30 * 24 * HOUR
@@ -70,7 +71,7 @@ async def test_the_broker_follows_its_clock_and_asks_clients(tmp_path: Path) -> 
             stderr=output,
         )
     try:
-        async with asyncio.timeout(100):
+        async with asyncio.timeout(TIMEOUT):
             admin = await connect(0)
             set_clock(0)
             assert (await status_after(1))["expiry_paused"]

@@ -26,7 +26,7 @@ from ciphermq.server.certificates import tls_reload
 from support.queues.deployment import Deployment, make_deployment
 from support.queues.server_rig import Client, Rig, batch, now_ms
 from support.security.odd_certificates import DAY_MS
-from support.waiting import until_async
+from support.waiting import TIMEOUT, until_async
 
 pytestmark = pytest.mark.extended
 
@@ -64,7 +64,7 @@ async def more_checks(rig: Rig) -> None:
         return checks[-1]
 
     reloader._reload = counted
-    await until_async(lambda: len(checks) >= 2, seconds=30)
+    await until_async(lambda: len(checks) >= 2)
 
 
 def reloads(rig: Rig, *, failed: bool = False) -> int:
@@ -109,7 +109,7 @@ async def test_only_the_revoked_client_is_disconnected(
     with pytest.raises(TlsFailed, match="revoked"):
         await rig.client("alice", zmq=zmq)
     # What she held is back in its queue, and the others have not noticed.
-    await until_async(lambda: rig.broker.queue("hers") == (1, 0), seconds=30)
+    await until_async(lambda: rig.broker.queue("hers") == (1, 0))
     assert await bob.ask(Ping) is None
     status = (await admin.ask(Status))["server"]
     assert (status["clients_shut_out"], status["crl_number"]) == (2, 2)
@@ -136,7 +136,7 @@ async def test_a_revoked_clients_last_frames_are_ignored(
     assert await last.send(batch(to="bob")) == ""
     deployment.revoke("alice")
     assert isinstance(await last.ended(), AccessRefused)
-    await until_async(lambda: rig.broker.server.acceptor.connections == 1, seconds=30)
+    await until_async(lambda: rig.broker.server.acceptor.connections == 1)
     assert await bob.ask(Ping) is None
     assert rig.broker.queue("bob") == (1, 0)
 
@@ -155,7 +155,7 @@ async def test_a_handshake_that_began_before_the_revocation_is_refused(
     writer.write(outgoing.read())
     incoming.write(await reader.read(65536))
     deployment.revoke("alice")
-    await until_async(lambda: reloads(rig) == 1, seconds=30)
+    await until_async(lambda: reloads(rig) == 1)
     while True:
         try:
             alice.do_handshake()
@@ -163,7 +163,7 @@ async def test_a_handshake_that_began_before_the_revocation_is_refused(
         except ssl.SSLWantReadError:
             incoming.write(await reader.read(65536))
     writer.write(outgoing.read())
-    async with asyncio.timeout(20):
+    async with asyncio.timeout(TIMEOUT):
         while await reader.read(65536):
             pass
     writer.close()
@@ -210,7 +210,7 @@ async def test_a_renewed_certificate_is_presented_to_the_next_client(
     alice = await rig.client("alice", zmq=zmq)
     first = await served(rig, zmq=zmq)
     second = renew_server(deployment)
-    await until_async(lambda: reloads(rig) == 1, seconds=30)
+    await until_async(lambda: reloads(rig) == 1)
     assert first != second
     assert await served(rig, zmq=zmq) == second
     assert await alice.ask(Ping) is None
@@ -225,10 +225,10 @@ async def test_a_new_certificate_is_used_once_its_key_is_written_too(
     made = deployment.authority.issue_server(real.DEFAULT_HOSTS, key.public_key(), now_ms=now_ms())
     server = deployment.server_dir
     (server / "server.crt").write_bytes(made.public_bytes(Encoding.PEM))
-    await until_async(lambda: reloads(rig, failed=True) == 1, seconds=30)
+    await until_async(lambda: reloads(rig, failed=True) == 1)
     assert await served(rig) == first
     keyfile.write_key(server / "server.key", key, None, replace=True)
-    await until_async(lambda: reloads(rig) == 1, seconds=30)
+    await until_async(lambda: reloads(rig) == 1)
     assert await served(rig) == made.serial_number
 
 
@@ -240,10 +240,10 @@ async def test_with_reload_seconds_zero_files_are_reloaded_only_on_request(
     second = renew_server(deployment)
     assert await served(rig) == first
     rig.broker.server.reread()
-    await until_async(lambda: reloads(rig) == 1, seconds=30)
+    await until_async(lambda: reloads(rig) == 1)
     assert await served(rig) == second
     rig.broker.server.reread()  # a requested reload counts even if nothing has changed
-    await until_async(lambda: reloads(rig) == 2, seconds=30)
+    await until_async(lambda: reloads(rig) == 2)
 
 
 # --- what is wrong with the new ones --------------------------------------------------------------
@@ -327,7 +327,7 @@ async def test_bad_files_leave_the_former_in_use(
     alice, first = await rig.client("alice"), await served(rig)
     saved = {path: path.read_bytes() for path in deployment.server_dir.iterdir() if path.is_file()}
     spoil(deployment)
-    await until_async(lambda: reloads(rig, failed=True) == 1, seconds=30)
+    await until_async(lambda: reloads(rig, failed=True) == 1)
     assert await served(rig) == first
     assert await alice.ask(Ping) is None
     await more_checks(rig)
@@ -338,7 +338,7 @@ async def test_bad_files_leave_the_former_in_use(
     for path, data in saved.items():
         path.write_bytes(data)
         path.chmod(0o600 if path.suffix == ".key" else 0o644)
-    await until_async(lambda: reloads(rig) >= 1, seconds=30)
+    await until_async(lambda: reloads(rig) >= 1)
     assert await served(rig) == first
 
 
@@ -348,7 +348,7 @@ async def test_a_refusal_that_quotes_the_clock_is_not_repeated_every_minute(
 ) -> None:
     rig = await start(tls=SOON)
     spoil(deployment)
-    await until_async(lambda: reloads(rig, failed=True) == 1, seconds=30)
+    await until_async(lambda: reloads(rig, failed=True) == 1)
     rig.broker.server._tls._now_ms = lambda: now_ms() + 120_000
     await more_checks(rig)
     assert reloads(rig, failed=True) == 1
@@ -358,9 +358,9 @@ async def test_an_older_crl_is_refused(start: Start, deployment: Deployment) -> 
     rig = await start(tls=SOON)
     before = (deployment.server_dir / "crl.pem").read_bytes()
     deployment.revoke("alice")
-    await until_async(lambda: reloads(rig) == 1, seconds=30)
+    await until_async(lambda: reloads(rig) == 1)
     (deployment.server_dir / "crl.pem").write_bytes(before)
-    await until_async(lambda: reloads(rig, failed=True) == 1, seconds=30)
+    await until_async(lambda: reloads(rig, failed=True) == 1)
     with pytest.raises(TlsFailed, match="revoked"):
         await rig.client("alice")
 
@@ -379,7 +379,7 @@ async def test_revocation_works_despite_another_bad_file(
     assert await bob.ask(Ping) is None
     assert reloads(rig) == 0
     renew_server(deployment)
-    await until_async(lambda: reloads(rig) == 1, seconds=30)
+    await until_async(lambda: reloads(rig) == 1)
     with pytest.raises(TlsFailed, match="revoked"):
         await rig.client("alice")
 
@@ -392,10 +392,10 @@ async def test_refused_files_are_retried(
     rig = await start(tls=SOON)
     monkeypatch.setattr(rig.broker.server._tls, "_now_ms", lambda: now_ms() + later)
     made = not_yet(deployment)
-    await until_async(lambda: reloads(rig, failed=True) == 1, seconds=30)
+    await until_async(lambda: reloads(rig, failed=True) == 1)
     assert await served(rig) != made.serial_number
     later = 3 * DAY_MS
-    await until_async(lambda: reloads(rig) == 1, seconds=30)
+    await until_async(lambda: reloads(rig) == 1)
     assert reloads(rig, failed=True) == 1
     assert rig.broker.server._tls.current.certificate.serial_number == made.serial_number
 
@@ -405,9 +405,9 @@ async def test_another_fault_of_the_same_files_is_logged(
 ) -> None:
     rig = await start(tls=SOON)
     other_key(deployment)
-    await until_async(lambda: reloads(rig, failed=True) == 1, seconds=30)
+    await until_async(lambda: reloads(rig, failed=True) == 1)
     no_key(deployment)
-    await until_async(lambda: re.search(r"server\.key.*exist", caplog.text), seconds=30)
+    await until_async(lambda: re.search(r"server\.key.*exist", caplog.text))
     assert reloads(rig, failed=True) == 2
 
 
@@ -429,7 +429,7 @@ async def test_files_that_were_caught_half_written_are_complained_about_once(
 
     reloader._stamps = between
     half(deployment)
-    await until_async(lambda: bool(looks) and reloads(rig, failed=True) >= 1, seconds=30)
+    await until_async(lambda: bool(looks) and reloads(rig, failed=True) >= 1)
     await more_checks(rig)
     assert reloads(rig, failed=True) == 1
 
@@ -454,7 +454,7 @@ async def test_a_replaced_file_with_the_same_time_and_size_is_reloaded(
         before.st_ino,
         before.st_size,
     )
-    await until_async(lambda: current_serial(rig) == made.serial_number, seconds=30)
+    await until_async(lambda: current_serial(rig) == made.serial_number)
 
 
 def current_serial(rig: Rig) -> int:
@@ -511,10 +511,10 @@ async def test_a_crl_gets_a_warning_ten_days_before_it_expires(
     assert re.search("CRL 2 .* 8 days", caplog.text)
     assert "ciphermq ca crl" in caplog.text
     deployment.revoke()
-    await until_async(lambda: reloads(rig) == 1, seconds=30)
+    await until_async(lambda: reloads(rig) == 1)
     caplog.clear()
     rig.broker.server.reread()
-    await until_async(lambda: reloads(rig) == 2, seconds=30)
+    await until_async(lambda: reloads(rig) == 2)
     assert "CRL 3 expires" not in caplog.text
 
 
@@ -526,5 +526,5 @@ async def test_a_revoked_server_certificate_gets_a_warning(
     authority: Authority = deployment.authority
     authority.issue_crl(now_ms=now_ms(), revoke=[own.serial_number])
     deployment.revoke()
-    await until_async(lambda: reloads(rig) == 1, seconds=30)
-    await until_async(lambda: re.search("revoked.*ciphermq ca server", caplog.text), seconds=30)
+    await until_async(lambda: reloads(rig) == 1)
+    await until_async(lambda: re.search("revoked.*ciphermq ca server", caplog.text))

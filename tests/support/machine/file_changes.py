@@ -9,6 +9,8 @@ from pathlib import Path
 
 import pytest
 
+from support.waiting import TIMEOUT
+
 FOREIGN = b"a line of another program\n"
 
 CHANGES = ("removed", "renamed", "emptied", "replaced", "appended", "create", "copytruncate")
@@ -45,5 +47,5 @@ def _logrotate(path: Path, mode: str) -> None:
     config.write_text(f'"{path}" {{\nrotate 1\n{mode}\n}}\n')
     config.chmod(0o600)
     state = path.with_name("logrotate.state")
-    subprocess.run([program, "--force", "--state", state, config], check=True, timeout=60)
+    subprocess.run([program, "--force", "--state", state, config], check=True, timeout=TIMEOUT)
     assert rotated(path).exists()

@@ -8,6 +8,8 @@ from typing import Any
 
 import pytest
 
+from support.waiting import scaled
+
 NAME = "several.invalid"
 
 
@@ -29,7 +31,7 @@ class Name:
         if host not in (self._name, self._name.encode()):
             return self._getaddrinfo(host, *args, **options)
         self.look_ups += 1
-        self.answers.wait(60)
+        self.answers.wait(scaled(60))
         if not self.addresses:
             raise socket.gaierror(socket.EAI_AGAIN, "Temporary failure in name resolution")
         found = (self._getaddrinfo(address, *args, **options) for address in self.addresses)

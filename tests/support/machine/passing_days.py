@@ -13,6 +13,7 @@ from ciphermq import connect
 from ciphermq._common import clock
 from ciphermq.crypto.pki.dates import DAY_MS
 from support.queues.broker import Broker
+from support.waiting import TIMEOUT
 
 HOUR = 1 / 24
 
@@ -63,7 +64,7 @@ class Calendar:
     async def visit(self, paths: Iterable[Path], *, receives: bool = True) -> None:
         """Connect each identity once."""
         for path in paths:
-            async with connect(self._broker.url, identity=path, close_timeout=60) as client:
+            async with connect(self._broker.url, identity=path, close_timeout=TIMEOUT) as client:
                 if receives:
                     await client.register_key()
 

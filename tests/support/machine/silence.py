@@ -8,6 +8,8 @@ import threading
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 
+from support.waiting import TIMEOUT
+
 
 @contextmanager
 def silent(port: int, *hosts: str) -> Iterator[None]:
@@ -19,7 +21,7 @@ def silent(port: int, *hosts: str) -> Iterator[None]:
         for host in hosts:
             listener = stack.enter_context(socket.create_server((host, port), backlog=0))
             stack.enter_context(socket.create_connection((host, port)))
-            select.select([listener], [], [], 20)
+            select.select([listener], [], [], TIMEOUT)
         yield
 
 

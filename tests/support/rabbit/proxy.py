@@ -21,6 +21,7 @@ from ciphermq.proxy.ctl import quote as word
 from ciphermq.testing.processes import free_port
 from support.rabbit.rabbitmq import Node, wait_until
 from support.released import environment
+from support.waiting import TIMEOUT
 
 # prctl(PR_SET_PDEATHSIG, SIGKILL), then become the proxy; its workers end with it.
 _LAUNCH = """\
@@ -92,7 +93,7 @@ class Proxy:
     def __call__(self, *words: str, flags: str = STATUS) -> str:
         """Send a command, and return its answer. If the command fails, the test fails."""
         with socket.socket(socket.AF_UNIX) as connection:
-            connection.settimeout(60)
+            connection.settimeout(TIMEOUT)
             connection.connect(str(self.socket))
             connection.sendall(f"{flags} {' '.join(map(word, words))}\n".encode())
             with connection.makefile("rb") as stream:

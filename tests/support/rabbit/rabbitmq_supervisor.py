@@ -37,13 +37,14 @@ from typing import Any, Final
 
 from ciphermq.testing.processes import descendants, free_port
 from support.security.certificates import Certificates
+from support.waiting import scaled
 
 SERVER: Final = Path("/usr/lib/rabbitmq/bin/rabbitmq-server")
 USER: Final = "tester"
 NEWER: Final = "newer"
 """The name of the node that runs another RabbitMQ (`support.rabbit.newer_rabbitmq`)."""
 
-_START_TIMEOUT = 100.0
+_START_TIMEOUT = scaled(100)
 _ATTEMPTS = 3
 
 # prctl(PR_SET_PDEATHSIG, SIGKILL), then become the command.

@@ -45,6 +45,7 @@ from ciphermq.transport.options import LinkOptions
 from support.queues.broker import Broker
 from support.queues.deployment import Deployment
 from support.security.softhsm import SoftHsm
+from support.waiting import TIMEOUT
 
 Join = Callable[..., Awaitable[Client]]
 
@@ -227,7 +228,7 @@ async def received(
     refuses the batch, return the error code."""
     queue = queue or receiver.name
     dead = f"dead.{queue}"
-    async with asyncio.timeout(60):
+    async with asyncio.timeout(TIMEOUT):
         while not (messages := await receiver.fetch(queue)):
             if broker.engine.queue(dead) and (found := await broker.engine.peek(dead, batches=1)):
                 await broker.engine.purge(dead)
@@ -265,7 +266,7 @@ class RawConnection:
     async def ask(self, frame: frames.Frame) -> object:
         """Send a frame, and return the broker's next one."""
         self.transport.send(frame)
-        async with asyncio.timeout(60):
+        async with asyncio.timeout(TIMEOUT):
             while isinstance(answer := await self.frames.get(), frames.Hello):
                 pass
         return answer

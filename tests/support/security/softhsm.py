@@ -18,6 +18,7 @@ from ciphermq.crypto.keystore.pkcs11.address import TokenAddress
 from ciphermq.crypto.keystore.pkcs11.pin import Pin
 from ciphermq.crypto.keystore.pkcs11.session import thread_of
 from ciphermq.crypto.keystore.pkcs11.token import Token
+from support.waiting import TIMEOUT
 
 PIN = "271828"
 SO_PIN = "31415926"
@@ -127,7 +128,7 @@ class SoftHsm:
             capture_output=True,
             text=True,
             errors="replace",
-            timeout=60,
+            timeout=TIMEOUT,
             check=False,
         )
         assert done.returncode == 0, f"{words[0]}: {done.stdout}{done.stderr}"

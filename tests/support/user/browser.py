@@ -21,7 +21,8 @@ import httpx
 import pytest
 
 from ciphermq.testing.processes import free_port
-from support.suite.extended import require_extended_run
+from support.suite.tiers import require_extended_run
+from support.waiting import TIMEOUT
 
 _ELEMENT: Final = "element-6066-11e4-a52e-4f735466cecf"
 """The key by which WebDriver tells an element from other values."""
@@ -66,7 +67,7 @@ class Browser:
         """The value of an expression in the page."""
         return self._ask("POST", "execute/sync", script=f"return {script}", args=list(arguments))
 
-    def until(self, script: str, seconds: float = 20.0) -> Any:
+    def until(self, script: str, seconds: float = TIMEOUT) -> Any:
         """Wait for an expression to hold."""
         end = time.monotonic() + seconds
         while not (found := self.run(script)):
@@ -148,7 +149,7 @@ def _browser(directory: Path, names: tuple[str, ...]) -> Iterator[Browser]:
     try:
         transport = httpx.HTTPTransport(retries=8)  # it takes a moment to listen
         with httpx.Client(
-            base_url=f"http://127.0.0.1:{port}", timeout=60, transport=transport
+            base_url=f"http://127.0.0.1:{port}", timeout=TIMEOUT, transport=transport
         ) as client:
             body = {"capabilities": {"alwaysMatch": wanted}}
             begun = client.post("/session", json=body).json()["value"]

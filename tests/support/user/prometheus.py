@@ -16,7 +16,8 @@ import httpx
 import pytest
 
 from ciphermq.testing.processes import free_port
-from support.suite.extended import require_extended_run
+from support.suite.tiers import require_extended_run
+from support.waiting import TIMEOUT
 
 
 def program(name: str) -> str:
@@ -53,7 +54,7 @@ class Prometheus:
         found = self.result(query)
         return float(found[0]["value"][1]) if found else None
 
-    def until(self, query: str, seconds: float = 60.0) -> list[dict[str, Any]]:
+    def until(self, query: str, seconds: float = TIMEOUT) -> list[dict[str, Any]]:
         """Wait until a query has a result."""
         deadline = time.monotonic() + seconds
         while not (found := self.result(query)):
@@ -90,4 +91,4 @@ def prometheus(directory: Path, targets: Mapping[str, str], rules: Path) -> Iter
             yield Prometheus(client, directory / "log")
     finally:
         process.terminate()
-        process.wait(30)
+        process.wait(TIMEOUT)

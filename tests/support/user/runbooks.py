@@ -9,7 +9,6 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 
 from ciphermq import Service
-from support.queues.broker import TIMEOUT
 from support.user import pages
 from support.waiting import until
 
@@ -41,7 +40,7 @@ def running(service: Service) -> Iterator[None]:
     with ThreadPoolExecutor(1) as thread:
         ended = thread.submit(asyncio.run, service.run())
         try:
-            until(lambda: service.why_not_ready() is None or ended.done(), seconds=3 * TIMEOUT)
+            until(lambda: service.why_not_ready() is None or ended.done())
             yield
         finally:
             service.stop()

@@ -11,6 +11,8 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Self
 
+from support.waiting import TIMEOUT
+
 _COMMAND = """\
 import fcntl, sys, termios
 fcntl.ioctl(2, termios.TIOCSCTTY, 0)
@@ -55,7 +57,7 @@ class Terminal:
         self._process.wait()
         self.close()
 
-    def expect(self, text: str, seconds: float = 30) -> None:
+    def expect(self, text: str, seconds: float = TIMEOUT) -> None:
         """Wait until `text` is printed, after what was expected before."""
         deadline = time.monotonic() + seconds
         while (at := self.output.find(text, self._seen)) < 0:
@@ -76,7 +78,7 @@ class Terminal:
             os.close(self._ours)
             self._ours = -1
 
-    def wait(self, seconds: float = 30) -> int:
+    def wait(self, seconds: float = TIMEOUT) -> int:
         """The exit status, once it has ended."""
         deadline = time.monotonic() + seconds
         while self._ours >= 0 and self._read(deadline - time.monotonic()):

@@ -13,9 +13,11 @@ from contextlib import closing
 from pathlib import Path
 from typing import Any, Final, Self
 
+from support import waiting
 from support.machine.consoles import OWN_CONSOLE, ask_to_stop
 
-TIMEOUT: Final = 400.0 if sys.platform == "win32" else 120.0  # processes start slowly under Wine
+# Processes start slowly under Wine.
+TIMEOUT: Final = waiting.scaled(400) if sys.platform == "win32" else waiting.TIMEOUT
 _PROGRAMS: Final = {"ciphermq": [sys.executable, "-m", "ciphermq"], "python": [sys.executable]}
 
 

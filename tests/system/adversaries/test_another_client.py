@@ -24,6 +24,7 @@ from support.security.adversary_kit import (
     raw,
     received,
 )
+from support.waiting import TIMEOUT
 
 pytestmark = pytest.mark.extended
 
@@ -37,7 +38,7 @@ async def test_cant_read_anothers_inbox(
     message.reject("to the dead letters")
     await broker.until(lambda broker: broker.queue("dead.bob") == (1, 0))
     for queue in ("bob", "dead.bob"):
-        async with asyncio.timeout(60):
+        async with asyncio.timeout(TIMEOUT):
             while not await bob.peek(queue):  # a dead letter shows once it is on the disk
                 pass
         with pytest.raises(AccessRefused):
@@ -160,5 +161,5 @@ async def test_cant_send_its_dead_letters_into_anothers_queue(
         await alice.sender(["bob", "mallory"], queue=queue).send(SECRET)
         (message,) = await mallory.fetch(queue)
         message.reject("to the dead letters")
-        await broker.until(lambda broker, name=ends_in: broker.queue(name) == (1, 0), 60)
+        await broker.until(lambda broker, name=ends_in: broker.queue(name) == (1, 0))
     assert broker.queue("bob") == (0, 0)

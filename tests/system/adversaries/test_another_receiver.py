@@ -27,6 +27,7 @@ from support.security.adversary_kit import (
     opens,
     session_key,
 )
+from support.waiting import TIMEOUT
 
 pytestmark = pytest.mark.extended
 
@@ -108,7 +109,7 @@ async def test_cant_make_the_others_open_two_different_contents_under_one_id(
     await enqueue(broker, "bob", batch("mallory", signer, to, **same))
     await enqueue(broker, "bob", sealed)
     with Inbox(tmp_path / "inbox") as inbox:
-        async with bob.receiver(inbox=inbox, limit=2, timeout=60) as messages:
+        async with bob.receiver(inbox=inbox, limit=2, timeout=TIMEOUT) as messages:
             got = [(message.sender, message.text) async for message in messages]
     assert got == [("mallory", "other content"), *FROM_ALICE]
     # Not even the sender can give one receiver another session key than the rest.

@@ -191,7 +191,7 @@ async def test_cant_rewrite_the_audit_trail_unnoticed(
     async def alice_sees_a_later_head() -> int:
         before = broker.server.audit.head.number
         broker.server.audit.note("purged", by="admin")
-        await broker.until(lambda _: broker.server.audit.head.number > before, 60)
+        await broker.until(lambda _: broker.server.audit.head.number > before)
         await (await join("alice")).close()
         return read_witness(heads).heads[-1].number
 

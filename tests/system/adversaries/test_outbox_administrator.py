@@ -19,12 +19,12 @@ from ciphermq.errors import CipherMQError, ReceiptInvalid
 from ciphermq.protocol import ids
 from ciphermq.protocol.body import Body
 from ciphermq.protocol.receipt import SettledRange
-from support.queues.broker import TIMEOUT, Broker
+from support.queues.broker import Broker
 from support.queues.deployment import Deployment
 from support.security.adversary_kit import key_of
 from support.sql.databases import Database
 from support.sql.outboxes import AnyOutbox, MakeOutbox, Worker, make_outbox
-from support.waiting import until_async
+from support.waiting import TIMEOUT, until_async
 
 pytestmark = pytest.mark.extended
 

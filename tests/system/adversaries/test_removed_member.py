@@ -20,6 +20,7 @@ from support.security.adversary_kit import (
     opens,
     received,
 )
+from support.waiting import TIMEOUT
 
 pytestmark = pytest.mark.extended
 
@@ -53,7 +54,7 @@ async def test_cant_receive_from_the_groups_queue(
         with pytest.raises(AccessRefused):
             await messages.next()
     await broker.restart()
-    await broker.until(lambda _: mallory.connections > 1 and bob.connections > 1, 60)
+    await broker.until(lambda _: mallory.connections > 1 and bob.connections > 1)
     for attempt in (mallory.fetch, mallory.peek):
         with pytest.raises(AccessRefused):
             await attempt(GROUP)
@@ -67,7 +68,7 @@ async def test_cant_answer_requests_to_the_group(
 
     async def who_answers() -> str:
         await alice.groups.show(GROUP)
-        asking = asyncio.create_task(alice.request(GROUP, "?", timeout=60))
+        asking = asyncio.create_task(alice.request(GROUP, "?", timeout=TIMEOUT))
         async with bob.receiver(GROUP, limit=1) as requests:
             async for request in requests:
                 number = request.headers[REQUEST_HEADER]

@@ -16,6 +16,7 @@ from ciphermq.errors import NoSpace, WaitTimeout
 from ciphermq.testing.processes import CommandProcess, Place, free_port
 from support.machine.small_disk import small_disk
 from support.queues.deployment import make_deployment
+from support.waiting import TIMEOUT
 
 pytestmark = pytest.mark.extended
 
@@ -80,7 +81,7 @@ class SmallBroker:
             )
 
     def wait_for_free_space(self) -> None:
-        deadline = time.monotonic() + 60
+        deadline = time.monotonic() + TIMEOUT
         reserve = self.disk / "data" / "journal" / "reserve"
         while reserve.stat().st_size < 12 * MIB or shutil.disk_usage(self.disk).free < MIB:
             assert self.process.running, self.process.output

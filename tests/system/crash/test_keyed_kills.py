@@ -13,6 +13,7 @@ from ciphermq import PostgresInbox, sync
 from ciphermq.testing.processes import CommandProcess, TemporaryDeployment, free_port
 from support.sql.databases import Database
 from support.suite.soak import sized
+from support.waiting import TIMEOUT
 from system.helpers import keyed_worker
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(580)]
@@ -20,7 +21,6 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(580)]
 MESSAGES = sized(600, soak=10_000)
 VICTIMS = sized(["worker", "broker", "worker"], soak=["worker", "broker"] * 5)
 BATCH = 20
-STALL_TIMEOUT = 120.0
 
 
 def test_each_keys_effects_happen_once_and_in_order(database: Database, tmp_path: Path) -> None:
@@ -33,7 +33,7 @@ def test_each_keys_effects_happen_once_and_in_order(database: Database, tmp_path
         )
 
     def effects(least: int) -> list[tuple[int, str]]:
-        deadline = time.monotonic() + STALL_TIMEOUT
+        deadline = time.monotonic() + TIMEOUT
         while db.execute("SELECT count(*) FROM effects").fetchall()[0][0] < least:
             alive = all(each.running for each in workers.values())
             assert alive, [each.output for each in workers.values()]

@@ -20,13 +20,13 @@ import pytest
 
 from ciphermq.cli.common.errors import CONNECTION
 from ciphermq.testing.processes import CommandProcess, TemporaryDeployment, free_port
+from support.waiting import TIMEOUT
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(400)]
 
 FIRST, SEEDS = (int(n) for n in os.environ.get("CRASH_SEEDS", "1+1").split("+"))
 """``CRASH_SEEDS=100+40 make test-all ARGS=tests/system/crash`` tries forty others."""
 POINTS = 14
-STALL_TIMEOUT = 60.0
 
 
 class Kill(NamedTuple):
@@ -85,11 +85,11 @@ class Run:
 
     def watch(self) -> Iterator[int]:
         """Yield the output's size, until the output is complete and the sender has finished."""
-        deadline = time.monotonic() + STALL_TIMEOUT
+        deadline = time.monotonic() + TIMEOUT
         size, total = -1, self.source.stat().st_size
         while size < total or self.running["sender"].running:
             if self.size != size:
-                size, deadline = self.size, time.monotonic() + STALL_TIMEOUT
+                size, deadline = self.size, time.monotonic() + TIMEOUT
             assert time.monotonic() < deadline, self.outputs()
             for name in ("sender", "receiver"):
                 self.restart_if_ended(name)

@@ -24,12 +24,11 @@ from ciphermq.testing.processes import LAUNCH, free_port
 from support.machine.faketime import faketime_variables
 from support.sql.postgres import PASSWORD, USER, Postgres, required_binaries
 from support.user.pages import ROOT, commands
-from support.waiting import until
+from support.waiting import TIMEOUT, until
 from system.helpers.tools import tool
 
 EXAMPLE = ROOT / "examples/compose"
 PAGE = "operations/containers"
-TIMEOUT = 120
 _SERVICE_NAMES = "docker compose config --services"
 _PROBE_PAUSE = 0.5
 """Each health check starts a process, which takes CPU time from the services that are starting."""

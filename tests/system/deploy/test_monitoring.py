@@ -20,6 +20,7 @@ from ciphermq.testing.processes import free_port
 from support.queues.background import background_broker
 from support.queues.deployment import make_deployment
 from support.user.prometheus import program, prometheus
+from support.waiting import TIMEOUT
 
 pytestmark = pytest.mark.extended
 
@@ -122,7 +123,7 @@ def test_prometheus_reads_a_broker_and_answers_every_query(tmp_path: Path) -> No
         with sync.connect(running.url, identity=deployment.load("bob")) as bob:
             bob.register_key()
             bob.sender("bob").send_many([b"x"] * 7)
-        page = httpx.get(f"http://127.0.0.1:{port}/metrics", timeout=30).content
+        page = httpx.get(f"http://127.0.0.1:{port}/metrics", timeout=TIMEOUT).content
         assert not lint(page)
         targets = {"ciphermq": f"127.0.0.1:{port}"}
         with prometheus(tmp_path, targets, RULES) as server:

@@ -19,6 +19,7 @@ from ciphermq.client.environment import load_identity
 from ciphermq.errors import KeyServiceFailed
 from ciphermq.testing.processes import CommandProcess, free_port
 from support.user import pages
+from support.waiting import TIMEOUT
 from system.helpers.tools import tool
 
 pytestmark = pytest.mark.extended
@@ -40,7 +41,7 @@ class Vault:
 
     def __init__(self, process: subprocess.Popen[bytes], api: httpx.Client) -> None:
         self.process, self.api = process, api
-        deadline = time.monotonic() + 120
+        deadline = time.monotonic() + TIMEOUT
         while True:
             with suppress(httpx.TransportError):
                 api.get("/v1/sys/init")
@@ -78,7 +79,7 @@ def vault(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Vault]:
         subprocess.Popen(
             [program, "server", "-config", tmp_path / "vault.hcl"], stdout=log, stderr=log
         ) as process,
-        httpx.Client(base_url=f"http://127.0.0.1:{port}", trust_env=False, timeout=120) as api,
+        httpx.Client(base_url=f"http://127.0.0.1:{port}", trust_env=False, timeout=TIMEOUT) as api,
     ):
         try:
             yield Vault(process, api)
@@ -116,7 +117,7 @@ async def test_the_recipe_works_and_each_failure_of_vault_is_named(
     settings = {"CIPHERMQ_SERVER__ADDRESS": address, "CIPHERMQ_STORAGE__RESERVE_MB": "0"}
     broker = CommandProcess("broker", ["server"], log=tmp_path / "log", environment=settings)
     try:
-        broker.wait_for("ciphermq ready on", 120)
+        broker.wait_for("ciphermq ready on", TIMEOUT)
         async with ciphermq.connect(f"cmq://{address}", identity="shop") as shop:
             await shop.register_key()
 
@@ -134,7 +135,7 @@ async def test_the_recipe_works_and_each_failure_of_vault_is_named(
                 assert "can't be reached" in capsys.readouterr().err
 
             await shop.sender("shop").send(b"without Vault")
-            async with shop.receiver(limit=1, timeout=120) as messages:
+            async with shop.receiver(limit=1, timeout=TIMEOUT) as messages:
                 assert [each.payload async for each in messages] == [b"without Vault"]
     finally:
         broker.kill()

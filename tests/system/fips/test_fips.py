@@ -20,6 +20,7 @@ from ciphermq.errors import AlgorithmNotApproved, ReceiverFault
 from ciphermq.identity.sealing_keys import SealingKeys
 from ciphermq.protocol.suites import Suite
 from ciphermq.testing.processes import free_port
+from support.waiting import TIMEOUT
 
 pytestmark = pytest.mark.extended
 
@@ -45,7 +46,7 @@ def run(module: str, *words: str, **environment: str) -> subprocess.CompletedPro
         capture_output=True,
         text=True,
         env={**os.environ, **environment},
-        timeout=60,
+        timeout=TIMEOUT,
     )
 
 
@@ -137,7 +138,7 @@ def test_a_new_deployment_delivers_a_message_in_fips_mode(tmp_path: Path) -> Non
         assert got.stdout == "hello\n"
     finally:
         broker.terminate()
-        broker.wait(30)
+        broker.wait(TIMEOUT)
 
 
 @with_fips

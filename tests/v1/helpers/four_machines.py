@@ -27,7 +27,7 @@ from support.machine.network import PrivateNetwork
 from support.sql.postgres import required_binaries
 from support.sql.postgres_control import PASSWORD, USER, ControlledPostgres
 from support.user.pages import blocks, commands
-from support.waiting import until
+from support.waiting import TIMEOUT, until
 
 UNSUPPORTED: Final = 77
 PAGE: Final = "start/sender-and-receiver"
@@ -35,7 +35,6 @@ RECEIVERS: Final = {name: f"ciphermq/identities/{name}" for name in ("receiver_1
 """Each receiver's directory in the guide."""
 CLIENTS: Final = ("sender", *RECEIVERS)
 SEND: Final = "exec ciphermq sender --config ciphermq/identities/sender_1/config.json --json"
-_START_TIMEOUT: Final = 120.0
 
 
 class HostedPostgres(ControlledPostgres):
@@ -120,7 +119,7 @@ class Site:
             for name, directory in RECEIVERS.items()
         ]
         for receiver in self.receivers:
-            receiver.wait_for("Subscribed to queue", _START_TIMEOUT)
+            receiver.wait_for("Subscribed to queue", TIMEOUT)
 
     def sender(self, command: str, first_line: int = 1) -> Sender:
         return Sender(command, self.network.places["sender"], first_line)
@@ -158,7 +157,7 @@ class Site:
 
     def _start_server(self) -> CommandProcess:
         server = self._start("server", "server")
-        server.wait_for("ciphermq ready on", _START_TIMEOUT)
+        server.wait_for("ciphermq ready on", TIMEOUT)
         return server
 
     def _start(self, host: str, *words: str) -> CommandProcess:

@@ -9,6 +9,7 @@ from typing import Any
 
 from support.queues.server_rig import Rig
 from support.queues.v1_clients import TLS_1_3, Lines, Place, connect
+from support.waiting import TIMEOUT
 
 
 class Peer:
@@ -21,7 +22,7 @@ class Peer:
         self.lines.write(*lines)
 
     async def hear(self) -> str:
-        async with asyncio.timeout(20):
+        async with asyncio.timeout(TIMEOUT):
             return await self.lines.hear()
 
     async def ask(self, line: str) -> str:

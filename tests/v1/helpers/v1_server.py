@@ -16,8 +16,6 @@ from ciphermq.server.settings import load_server_settings
 from support.queues.v1_clients import Receiver
 from support.waiting import until_async
 
-TIMEOUT = 200.0
-
 _OVERRIDES = {
     "CIPHERMQ_HTTP__ADDRESS": "",
     "CIPHERMQ_SERVER__DRAIN_SECONDS": "0",

@@ -201,7 +201,7 @@ async def test_receivers_of_1_x_get_more_lines_than_their_window_holds(
     async with receiving(receiver):
         dialect = f"ciphermq-{version[:3]}"
         await Run(rig.place("alice"), tmp_path, one_x={"dialect": dialect}).send(texts)
-        await until_async(lambda: len(receiver.received) == len(texts), seconds=60)
+        await until_async(lambda: len(receiver.received) == len(texts))
     received = [text for _, text in receiver.received]
     assert (sorted(received) if kind is DiscardingReceiver else received) == texts
 

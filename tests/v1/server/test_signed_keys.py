@@ -30,7 +30,7 @@ from support.queues.broker import running_broker
 from support.queues.deployment import Deployment
 from support.queues.engines import Engine
 from support.queues.server_rig import Rig
-from support.waiting import until_async
+from support.waiting import TIMEOUT, until_async
 from v1.helpers.signing import signed_key
 from v1.helpers.v1_rig import V1Rig
 
@@ -173,5 +173,5 @@ async def test_the_sender_accepts_the_librarys_key(v1_rig: V1Rig, tmp_path: Path
         await bob.v1.register_key()
         await (await v1_rig.peer("bob")).set_up()
         await send_samples(v1_rig, tmp_path, 2)
-        async with bob.receiver("q", limit=2, timeout=60) as messages:
+        async with bob.receiver("q", limit=2, timeout=TIMEOUT) as messages:
             assert ["Sample" in message.text async for message in messages] == [True, True]

@@ -16,7 +16,7 @@ from ciphermq.testing.processes import free_port
 from support.sql.databases import Database
 from support.user.pages import ROOT, commands, programs
 from support.user.terminals import Terminal, Terminals
-from support.waiting import until
+from support.waiting import TIMEOUT, until
 
 WINE = shlex.quote(str(ROOT / "tests/windows/wine"))
 BROKER_READY, SERVICE_READY = "ciphermq ready on", "the service is ready"
@@ -78,7 +78,7 @@ def check_commands(sender: Terminals, name: str, receiver: Terminals, to: str) -
     receiving = receiver.start(f"ciphermq receive --raw --count 4 --identity {to}")
     sender.run(f"ciphermq send {to} lines.txt --identity {name}")
     sender.run(f"ciphermq send {to} large.bin --whole --identity {name}")
-    assert receiving.process.wait(120) == 0
+    assert receiving.process.wait(TIMEOUT) == 0
     assert receiving.raw_output == LINES + large
 
 
