@@ -16,6 +16,7 @@ from support.garbage import collect_garbage
 from support.queues.background import background_broker
 from support.queues.broker import Broker
 from support.queues.deployment import Deployment, make_deployment
+from support.waiting import TIMEOUT
 
 pytestmark = pytest.mark.extended
 
@@ -53,7 +54,7 @@ class Program:
             tasks = asyncio.all_tasks() - {asyncio.current_task()}
             return not (broker.server.context.sessions or tasks or set(threads) - self.threads)
 
-        await self._broker.until(is_closed, 60)
+        await self._broker.until(is_closed)
 
     async def settle(self) -> None:
         """Give a wrong clean-up its chance: a collection, and a round trip of another client."""
@@ -119,7 +120,7 @@ async def test_an_unconfirmed_message_keeps_its_client_open(
         collect_garbage()
         await running.until(lambda _: running.counter("publishes_returned") > refused + 1)
         other.purge("full")
-        assert confirmed.result(30)
+        assert confirmed.result(TIMEOUT)
 
 
 @pytest.mark.parametrize("how", ["receiver", "fetch"])
@@ -167,4 +168,4 @@ async def test_a_finaliser_in_the_same_cycle_can_still_send(
     Owner()
     collect_garbage()
     assert running.queue("last") == (3, 0)
-    await running.until(lambda broker: not broker.server.context.sessions, 60)
+    await running.until(lambda broker: not broker.server.context.sessions)

@@ -11,6 +11,7 @@ import pytest
 from ciphermq import Client
 from support.queues.broker import Broker
 from support.user.pages import DOCS
+from support.waiting import TIMEOUT
 
 pytestmark = [pytest.mark.both_engines, pytest.mark.extended]
 
@@ -50,9 +51,9 @@ async def test_a_requeue_delay_ends_when_its_batch_returns_to_rabbitmq(
 ) -> None:
     await alice.groups.create("alice/jobs", ["bob"])
     await alice.sender("alice/jobs").send_many([b"later", b"now"])
-    async with bob.receiver("alice/jobs", timeout=60) as messages:
+    async with bob.receiver("alice/jobs", timeout=TIMEOUT) as messages:
         (await anext(messages)).release(3600)
-    async with alice.receiver("alice/jobs", timeout=60) as messages:
+    async with alice.receiver("alice/jobs", timeout=TIMEOUT) as messages:
         batch = await messages.next_batch()
         assert batch is not None
         assert batch.payloads == ([b"later", b"now"] if broker.differs("retries") else [b"now"])

@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from support.sql.databases import Database, django_settings
+from support.waiting import TIMEOUT
 
 pytestmark = pytest.mark.extended
 
@@ -92,7 +93,11 @@ def test_django_works_beside_clients_an_outbox_and_an_inbox(
     database.execute("CREATE TABLE invoices (what text)")
     program = f"{PATCHES[library]}\nDATABASE = {django_settings(database.url)}\n{PROGRAM}"
     done = subprocess.run(
-        [sys.executable, "-c", program], cwd=tmp_path, capture_output=True, text=True, timeout=200
+        [sys.executable, "-c", program],
+        cwd=tmp_path,
+        capture_output=True,
+        text=True,
+        timeout=TIMEOUT,
     )
     assert (done.returncode, done.stdout) == (0, "done\n"), done.stderr
     assert "Traceback" not in done.stderr

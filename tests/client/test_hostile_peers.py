@@ -26,6 +26,7 @@ from ciphermq.protocol.suites import Suite
 from support.queues.broker import Broker
 from support.queues.clients import Join
 from support.security.adversary_kit import batch, enqueue, key_of
+from support.waiting import TIMEOUT
 
 GROUP = "bob/jobs"
 
@@ -93,7 +94,7 @@ async def test_an_invented_key_stops_no_receiver_that_cant_ask_its_broker(
         raise kind("no answer")
 
     monkeypatch.setattr(key_cache.KeyCache, "record", unanswered)
-    async with asyncio.timeout(60):
+    async with asyncio.timeout(TIMEOUT):
         while broker.engine.queue("dead.bob") is None:
             assert await bob.fetch() == []
             await asyncio.sleep(0.05)
@@ -119,7 +120,7 @@ async def test_two_batches_of_one_id_in_one_read_dont_both_pass_an_inbox(
         await enqueue(broker, "bob", sealed)
     await alice.sender("bob").send("behind")
     with Inbox(tmp_path / "inbox") as inbox:
-        async with bob.receiver(inbox=inbox, timeout=60) as receiver:
+        async with bob.receiver(inbox=inbox, timeout=TIMEOUT) as receiver:
             got = [await receiver.next(), await receiver.next()]
             assert [each.text for each in got] == ["one", "behind"]
             for each in got:
@@ -131,7 +132,7 @@ async def test_two_receivers_of_one_inbox_outlast_two_batches_of_one_id(
 ) -> None:
     batch_id, key = ids.new_batch_id(now_ms()), key_of(bob.identity)
     with Inbox(tmp_path / "inbox") as inbox:
-        receivers, got = [bob.receiver(inbox=inbox, limit=1, timeout=60) for _ in range(2)], []
+        receivers, got = [bob.receiver(inbox=inbox, limit=1, timeout=TIMEOUT) for _ in range(2)], []
         for receiver in receivers:
             await enqueue(
                 broker, "bob", batch("alice", alice.identity.signer, key, batch_id=batch_id)
@@ -140,7 +141,7 @@ async def test_two_receivers_of_one_inbox_outlast_two_batches_of_one_id(
         for receiver, message in zip(receivers, got, strict=True):
             message.ack()
             await receiver.close()
-    await broker.until(lambda _: broker.queue("bob") == (0, 0), 60)
+    await broker.until(lambda _: broker.queue("bob") == (0, 0))
 
 
 async def test_a_broker_may_give_two_deliveries_one_tag(alice: Client) -> None:
@@ -179,7 +180,7 @@ async def test_a_refused_payload_leaves_no_file(
     monkeypatch.setattr(broker.engine, "read", lambda owner, tag, _chunk: read(owner, tag, 1))
     async with bob.receiver(limit=1, max_payload=0, directory=tmp_path / "files") as messages:
         assert [message.text async for message in messages] == ["behind"]
-    await broker.until(lambda _: not any((tmp_path / "files").iterdir()), 60)
+    await broker.until(lambda _: not any((tmp_path / "files").iterdir()))
 
 
 @pytest.mark.parametrize("row", [{}, {"messages_ready": -1}, {"messages_ready": 2**62}])

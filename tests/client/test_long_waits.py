@@ -16,7 +16,7 @@ from ciphermq.errors import ClockWrong, WaitTimeout
 from ciphermq.identity.identity import KEY_RECORD_LIFETIME
 from support.queues.broker import Broker
 from support.queues.deployment import Deployment, now_ms
-from support.waiting import until_async
+from support.waiting import TIMEOUT, until_async
 
 pytestmark = pytest.mark.extended
 
@@ -76,11 +76,11 @@ async def test_a_clock_that_jumps_sends_nothing_to_the_dead_letters(
             patch.setattr(f"ciphermq.client.{module}.now_ms", lambda: now_ms() + off_ms)
         receiver = await join("bob")
         with pytest.raises(ClockWrong):
-            async with receiver.receiver(inbox=inbox, timeout=10) as messages:
+            async with receiver.receiver(inbox=inbox, timeout=TIMEOUT) as messages:
                 await messages.next()
         await receiver.close()
     assert unseal.now_ms() <= now_ms()
-    async with bob.receiver(limit=1, timeout=10) as messages:
+    async with bob.receiver(limit=1, timeout=TIMEOUT) as messages:
         assert [message.payload async for message in messages] == [b"x"]
 
 
@@ -105,7 +105,7 @@ async def test_a_full_disk_costs_no_delivery_attempts(
         receiver.stop()
 
     await alice.sender("bob").send(b"x")
-    receiver = bob.receiver(inbox=inbox, timeout=20)
+    receiver = bob.receiver(inbox=inbox, timeout=TIMEOUT)
     await receiver.run(work)
     assert calls == 2 * limits.MAX_TRIES
     assert own.execute("SELECT count(*) FROM effects").fetchone() == (1,)
@@ -128,5 +128,5 @@ async def test_a_clock_that_jumps_loses_nothing_from_an_outbox(
                 with pytest.raises(WaitTimeout, match="3600 s ahead"):
                     await relay.drained(0.3)
                 assert outbox.promised == 1
-            await relay.drained(10)
+            await relay.drained(TIMEOUT)
         assert outbox.failed() == []

@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterator
 import pytest
 
 from ciphermq.testing import TemporaryBroker
+from support.waiting import TIMEOUT
 
 pytestmark = pytest.mark.extended
 
@@ -34,7 +35,7 @@ def run(broker: TemporaryBroker) -> Run:
             env=os.environ | broker.environment("alice"),
             capture_output=True,
             text=True,
-            timeout=60,
+            timeout=TIMEOUT,
         )
         assert (ended.returncode, ended.stderr) == (0, ""), ended
         return ended.stdout

@@ -7,7 +7,6 @@ import inspect
 import signal
 import sqlite3
 import threading
-import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
@@ -25,6 +24,7 @@ from ciphermq.errors import ConnectFailed, InboxError, UnknownReceiver, UsageErr
 from support.queues.background import background_broker
 from support.queues.broker import Broker
 from support.queues.deployment import Deployment
+from support.waiting import TIMEOUT, scaled, until
 
 pytestmark = pytest.mark.extended
 
@@ -39,13 +39,17 @@ def broker(deployment: Deployment) -> Iterator[Broker]:
 
 @pytest.fixture
 def alice(deployment: Deployment, broker: Broker) -> Iterator[sync.Client]:
-    with sync.connect(broker.url, identity=deployment.load("alice"), close_timeout=5) as client:
+    with sync.connect(
+        broker.url, identity=deployment.load("alice"), close_timeout=scaled(5)
+    ) as client:
         yield client
 
 
 @pytest.fixture
 def bob(deployment: Deployment, broker: Broker) -> Iterator[sync.Client]:
-    with sync.connect(broker.url, identity=deployment.load("bob"), close_timeout=5) as client:
+    with sync.connect(
+        broker.url, identity=deployment.load("bob"), close_timeout=scaled(5)
+    ) as client:
         client.register_key()
         yield client
 
@@ -58,9 +62,9 @@ def test_a_receiver_that_cannot_be_closed_leaves_the_rest_in_order(
     tmp_path: Path,
 ) -> None:
     bob.sender("bob").send(b"x")
-    client = sync.connect(broker.url, identity=deployment.load("bob"), close_timeout=5)
+    client = sync.connect(broker.url, identity=deployment.load("bob"), close_timeout=scaled(5))
     with ciphermq.Inbox(tmp_path / "inbox.db") as inbox:
-        message = client.receiver(inbox=inbox, timeout=10).next()
+        message = client.receiver(inbox=inbox, timeout=TIMEOUT).next()
         assert message is not None
         message.ack()
         monkeypatch.setattr(inbox, "finish", _disk_full)
@@ -83,7 +87,7 @@ def test_a_blocking_sender_reaches_a_blocking_receiver(
         posted = [sending.post(b"%d" % number) for number in range(50)]
         sending.flush()
         assert all(future.done() for future in posted)
-    with bob.receiver(limit=51, timeout=10) as messages:
+    with bob.receiver(limit=51, timeout=TIMEOUT) as messages:
         first = next(messages)
         assert (first.id, first.text, dict(first.headers)) == (message_id, "hello", {"a": "b"})
         assert first.sender == "alice"
@@ -104,7 +108,7 @@ def test_send_many_iterates_in_the_applications_thread(
     assert alice.sender("bob").send_many(source(), progress=reported.append) == 5000
     assert reported[-1] == 5000
     assert threads == {threading.get_ident()}
-    with bob.receiver(limit=5000, timeout=10) as messages:
+    with bob.receiver(limit=5000, timeout=TIMEOUT) as messages:
         found = [payload for batch in messages.batches() for payload in batch.payloads]
     assert found == [b"%d" % number for number in range(5000)]
 
@@ -146,13 +150,16 @@ def test_the_inbox_is_used_in_the_applications_thread(
     own.execute("CREATE TABLE effects (what TEXT)")
     inbox = ciphermq.Inbox(own)
     alice.sender("bob").send_many([b"0", b"1", b"2"])
-    with pytest.raises(ValueError, match="no"), bob.receiver(inbox=inbox, timeout=10) as messages:
+    with (
+        pytest.raises(ValueError, match="no"),
+        bob.receiver(inbox=inbox, timeout=TIMEOUT) as messages,
+    ):
         for message in messages:
             with inbox.transaction(message) as db:
                 db.execute("INSERT INTO effects VALUES (?)", (message.text,))
             if message.text == "1":
                 raise ValueError("no")
-    with bob.receiver(inbox=inbox, limit=1, timeout=10) as messages:
+    with bob.receiver(inbox=inbox, limit=1, timeout=TIMEOUT) as messages:
         assert [message.text for message in messages] == ["2"]
     assert own.execute("SELECT what FROM effects").fetchall() == [("0",), ("1",)]
     own.close()
@@ -190,11 +197,11 @@ def test_an_interrupt_requeues_the_current_message(
     broker: Broker, alice: sync.Client, bob: sync.Client
 ) -> None:
     alice.sender("bob").send_many([b"0", b"1"])
-    with pytest.raises(KeyboardInterrupt), bob.receiver(timeout=10) as messages:
+    with pytest.raises(KeyboardInterrupt), bob.receiver(timeout=TIMEOUT) as messages:
         for _ in messages:
             raise KeyboardInterrupt
     assert broker.queue("bob") == (2, 0)
-    with bob.receiver(limit=2, timeout=10) as messages:
+    with bob.receiver(limit=2, timeout=TIMEOUT) as messages:
         assert [message.text for message in messages] == ["0", "1"]
 
 
@@ -205,10 +212,8 @@ def test_fetched_messages_are_settled_in_this_thread(
     zero, one = bob.fetch()
     zero.ack()
     one.nack()
-    deadline = time.monotonic() + 10
-    while broker.queue("bob") != (1, 0):
-        assert time.monotonic() < deadline
-        time.sleep(0.01)
+    # A renewal might also send the ack, so the wait ends before `ACK_RENEWAL` has passed.
+    until(lambda: broker.queue("bob") == (1, 0), seconds=scaled(30))
 
 
 def test_an_outbox_is_relayed(alice: sync.Client, bob: sync.Client, tmp_path: Path) -> None:
@@ -219,7 +224,7 @@ def test_an_outbox_is_relayed(alice: sync.Client, bob: sync.Client, tmp_path: Pa
             outbox.add(b"two", to="bob")
             relay.drained()
             assert relay.confirmed == 1
-    with bob.receiver(limit=2, timeout=10) as messages:
+    with bob.receiver(limit=2, timeout=TIMEOUT) as messages:
         assert [message.text for message in messages] == ["one", "two"]
 
 
@@ -236,9 +241,7 @@ def test_the_blocking_client_administers_queues_and_exchanges(bob: sync.Client) 
     assert bob.delete_queue("q") == 0
     message_id = bob.sender("bob").send(b"x")
     bob.fetch()[0].reject()
-    deadline = time.monotonic() + 10
-    while not bob.redrive("dead.bob"):
-        assert time.monotonic() < deadline
+    until(lambda: bob.redrive("dead.bob"))
     assert bob.trace(message_id) is not None
     assert bob.key_record("bob").client == "bob"
     bob.rotate_key()

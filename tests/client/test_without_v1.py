@@ -11,9 +11,10 @@ from ciphermq import Client, Identity, connect, sync
 from ciphermq._common import extensions
 from ciphermq.errors import NotInstalled
 from ciphermq.identity import bundle, enrol, files
-from support.queues.broker import TIMEOUT, Broker, running_broker
+from support.queues.broker import Broker, running_broker
 from support.queues.clients import Join
 from support.queues.deployment import Deployment, now_ms
+from support.waiting import TIMEOUT
 
 pytestmark = pytest.mark.extended
 

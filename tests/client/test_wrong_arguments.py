@@ -21,6 +21,7 @@ import pytest
 import ciphermq
 from ciphermq.errors import CipherMQError, ConnectionLost, UnknownReceiver, UsageError
 from ciphermq.protocol.cmq2 import frames
+from support.waiting import TIMEOUT
 
 pytestmark = pytest.mark.extended
 
@@ -119,7 +120,7 @@ async def test_no_argument_of_any_method_breaks_the_connection(alice, bob, broke
     await bob.register_key()
     await bob.declare_queue("held")
     await bob.declare_queue("absent")
-    asked = asyncio.create_task(alice.request("bob", "question", timeout=200))
+    asked = asyncio.create_task(alice.request("bob", "question", timeout=TIMEOUT))
     async with bob.receiver(limit=1) as receiver:
         batch = await receiver.next_batch()
         with ciphermq.Outbox(tmp_path / "outbox", plaintext=True) as outbox:
@@ -159,7 +160,7 @@ async def test_outbox_inbox_relay_and_receiver_refuse_the_same(bob, tmp_path):
         with outbox.transaction():
             faults += await faults_of(outbox)
         await bob.sender("bob").send("payload")
-        async with bob.receiver(inbox=inbox, timeout=60) as receiver:
+        async with bob.receiver(inbox=inbox, timeout=TIMEOUT) as receiver:
             message = await receiver.next()
             faults += await faults_of(inbox, work=message, effect=print)
             assert not message.settled

@@ -35,10 +35,10 @@ from support.sql.databases import (
     url_of,
 )
 from support.sql.postgres import PASSWORD, Postgres, Standby, pgbouncer, required_binaries
+from support.waiting import TIMEOUT
 
 pytestmark = pytest.mark.extended
 
-SOON = 180.0
 TABLES = "CREATE TABLE orders (what text); CREATE TABLE invoices (what text);"
 
 everywhere = pytest.mark.parametrize("driver", ["sqlite3", *DRIVERS])
@@ -123,8 +123,8 @@ class Shop:
             outbox = await app.do(lambda: Outbox(app.connection, plaintext=True))
             inbox = await app.do(Inbox, app.connection)
         else:
-            outbox = PostgresOutbox(own or url, identity=self.sender.identity, timeout=SOON)
-            inbox = PostgresInbox(own or url, timeout=SOON)
+            outbox = PostgresOutbox(own or url, identity=self.sender.identity, timeout=TIMEOUT)
+            inbox = PostgresInbox(own or url, timeout=TIMEOUT)
             self.stack.enter_context(outbox)
             self.stack.enter_context(inbox)
         return Service(self, app, outbox, inbox)
@@ -133,12 +133,12 @@ class Shop:
         return await self.stack.enter_async_context(self.broker.connect(name))
 
     async def drain(self, service: Service) -> None:
-        await asyncio.to_thread(self.sender.drain, service.outbox, limit=SOON)
+        await asyncio.to_thread(self.sender.drain, service.outbox, limit=TIMEOUT)
 
     async def take(self, count: int) -> list[Message]:
         """Take messages from the queue, without an Inbox, and leave them unacked."""
         taken: list[Message] = []
-        async with asyncio.timeout(SOON):
+        async with asyncio.timeout(TIMEOUT):
             while len(taken) < count:
                 taken += await asyncio.to_thread(self.billing.fetch, self.queue, count - len(taken))
         return taken
@@ -162,11 +162,11 @@ class Shop:
         query = f"SELECT what FROM {table} ORDER BY what"
         if isinstance(self.where, Database):
             return [what for (what,) in self.where.rows(query)]
-        with closing(sqlite3.connect(self.where, timeout=SOON)) as connection:
+        with closing(sqlite3.connect(self.where, timeout=TIMEOUT)) as connection:
             return [what for (what,) in connection.execute(query)]
 
     async def until(self, condition: Callable[[], object]) -> None:
-        async with asyncio.timeout(SOON):
+        async with asyncio.timeout(TIMEOUT):
             while not await asyncio.to_thread(condition):
                 for task in filter(asyncio.Future.done, self.running):
                     task.result()
@@ -286,7 +286,7 @@ async def test_one_relay_is_active_and_another_goes_on_after_it(shop: Shop) -> N
     async with AsyncExitStack() as standby:
         async with client.relay(service.outbox) as active:
             await service.commit_orders(early[:1])
-            await active.drained(SOON)
+            await active.drained(TIMEOUT)
             if shop.driver == "sqlite3":  # its relays share a machine, and don't wait
                 with pytest.raises(StoreError, match="relayed already"):
                     await standby.enter_async_context(client.relay(service.outbox))
@@ -295,11 +295,11 @@ async def test_one_relay_is_active_and_another_goes_on_after_it(shop: Shop) -> N
                 relays = [client.relay(service.outbox) for _ in range(2)]
                 others = [await standby.enter_async_context(each) for each in relays]
             await service.commit_orders(early[1:])
-            await active.drained(SOON)
+            await active.drained(TIMEOUT)
         assert active.confirmed == 20
         others = others or [await standby.enter_async_context(client.relay(service.outbox))]
         await service.commit_orders(late)
-        await others[0].drained(SOON)
+        await others[0].drained(TIMEOUT)
     assert sorted(each.confirmed for each in others)[-1] == 20
     assert await shop.sent(40) == early + late
 
@@ -576,7 +576,7 @@ async def test_a_database_that_is_down_is_named_without_its_password(shop: Shop)
     for error, call in (
         (StoreError, service.outbox.create_tables),
         (StoreError, service.outbox.failed),
-        (StoreError, lambda: shop.sender.drain(service.outbox, limit=SOON)),
+        (StoreError, lambda: shop.sender.drain(service.outbox, limit=TIMEOUT)),
         (InboxError, service.inbox.create_tables),
     ):
         with pytest.raises(error, match=f"127.0.0.1:{port}") as raised:

@@ -14,9 +14,9 @@ from django.db import transaction
 
 from ciphermq import Client, Message, PostgresInbox
 from ciphermq.errors import InboxError
-from support.queues.broker import TIMEOUT
 from support.sql.databases import Database, application, url_of
 from support.sql.postgres import PASSWORD, database_link
+from support.waiting import TIMEOUT
 
 pytestmark = pytest.mark.extended
 

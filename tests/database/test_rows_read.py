@@ -38,7 +38,7 @@ from support.queues.services import Order, billing_service, place
 from support.sql.databases import Database, url_of
 from support.sql.outboxes import AnyOutbox
 from support.sql.postgres import PASSWORD, Postgres, required_binaries
-from support.waiting import until
+from support.waiting import TIMEOUT, until
 
 pytestmark = pytest.mark.extended
 
@@ -340,7 +340,7 @@ def test_a_receipt_searches_only_the_key_of_its_own_subscriber(explaining, monke
 
     @service.handler(senders="billing", topic="orders")
     def handle(order: Order, db):
-        assert may_handle.wait(60)
+        assert may_handle.wait(TIMEOUT)
 
     with TemporaryBroker() as broker, (database.server.directory / "server.log").open() as log:
         broker.run(service, database=database.url)

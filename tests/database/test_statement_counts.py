@@ -35,7 +35,7 @@ from support.queues.deployment import Deployment
 from support.sql.databases import DRIVERS, Database, application, url_of
 from support.sql.outboxes import AnyOutbox
 from support.sql.postgres import pgbouncer
-from support.waiting import until_async
+from support.waiting import TIMEOUT, until_async
 
 pytestmark = pytest.mark.extended
 
@@ -230,7 +230,7 @@ async def test_a_confirm_shares_the_next_messages_commit(
                 await until_async(lambda count=count: relay.confirmed == count)
                 fences += box.sql("SELECT fence FROM @relay")[0]
                 box.add(b"next")
-            await relay.drained(120)
+            await relay.drained(TIMEOUT)
         assert box.outbox.promised == 0
     assert [fence - fences[0] for fence in fences] == [0, 1, 2, 3]
 

@@ -15,6 +15,7 @@ from ciphermq import PostgresInbox, PostgresOutbox
 from ciphermq.testing import TemporaryBroker
 from support.sql.databases import Database, django_settings
 from support.user.pages import blocks, programs
+from support.waiting import TIMEOUT
 
 pytestmark = pytest.mark.extended
 
@@ -109,7 +110,9 @@ def python(database: Database, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) 
 
     def run(*words: str) -> str:
         command = [sys.executable, *words]
-        done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=200)
+        done = subprocess.run(
+            command, cwd=tmp_path, capture_output=True, text=True, timeout=TIMEOUT
+        )
         assert done.returncode == 0, done.stdout + done.stderr
         return done.stdout + done.stderr
 
@@ -161,7 +164,7 @@ def test_tables_are_taken_over_and_the_relay_sends_their_messages(
         environment = os.environ | broker.environment("shop")
         with subprocess.Popen(command, cwd=tmp_path, env=environment) as relay:
             try:
-                texts = [message.text for message in billing.receiver(limit=1, timeout=120)]
+                texts = [message.text for message in billing.receiver(limit=1, timeout=TIMEOUT)]
             finally:
                 relay.terminate()
     assert (texts, relay.returncode) == (["from before"], 0)

@@ -8,6 +8,8 @@ from pathlib import Path
 
 import pytest
 
+from support.waiting import TIMEOUT
+
 pytestmark = pytest.mark.extended
 
 WORKER = """
@@ -32,5 +34,5 @@ with TemporaryBroker() as broker:
 
 def test_a_connection_that_cannot_be_checked_fails_no_message(tmp_path: Path) -> None:
     command = [sys.executable, "-c", WORKER]
-    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=200)
+    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=TIMEOUT)
     assert "answer 42" in done.stdout, done.stderr

@@ -13,6 +13,7 @@ from ciphermq.testing import TemporaryBroker
 from support.machine.consoles import OWN_CONSOLE, ask_to_stop
 from support.sql.databases import django_settings
 from support.user.pages import programs
+from support.waiting import TIMEOUT, scaled
 
 pytestmark = pytest.mark.extended
 
@@ -145,7 +146,7 @@ with APPLICATION.transaction(connection):
 
 @pytest.fixture
 def project(database, tmp_path, monkeypatch):
-    pool = {"OPTIONS": {"pool": {"min_size": 1, "max_size": 3, "timeout": 60}}}
+    pool = {"OPTIONS": {"pool": {"min_size": 1, "max_size": 3, "timeout": TIMEOUT}}}
     databases = {
         "default": django_settings(database.url) | pool,
         "other": {"ENGINE": "django.db.backends.sqlite3", "NAME": ":memory:"},
@@ -168,7 +169,7 @@ def project(database, tmp_path, monkeypatch):
 
 def python(words):
     command = [sys.executable, "-m", *words.split()]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=230)
+    done = subprocess.run(command, capture_output=True, text=True, timeout=scaled(230))
     assert done.returncode == 0, done.stdout + done.stderr
     return done.stdout
 
@@ -219,7 +220,7 @@ def test_both_commands_run_the_service_on_migrated_tables(project, database):
             words = [*command, "billing.messages"]
             with subprocess.Popen(words, env=environment, **OWN_CONSOLE) as service:
                 try:
-                    with shop.receiver(limit=1, timeout=120) as answers:
+                    with shop.receiver(limit=1, timeout=TIMEOUT) as answers:
                         texts = [each.text for each in answers]
                 finally:
                     ask_to_stop(service)

@@ -12,8 +12,9 @@ import pytest
 from ciphermq import Client, Identity, connect
 from ciphermq.errors import CipherMQError
 from support.key_changes.conformance import KeyChangeConformance, Traffic
-from support.key_changes.holder import CLIENTS, TIMEOUT, Holder, NotSent
+from support.key_changes.holder import CLIENTS, Holder, NotSent
 from support.key_changes.with_broker import WithBroker
+from support.waiting import TIMEOUT
 
 pytestmark = pytest.mark.extended
 

@@ -14,6 +14,7 @@ from ciphermq._common.clock import now_ms
 from ciphermq.errors import IdentityError
 from support.queues.broker import Broker
 from support.queues.deployment import Deployment
+from support.waiting import TIMEOUT
 
 pytestmark = pytest.mark.extended
 
@@ -26,7 +27,7 @@ def copied(deployment: Deployment, tmp_path: Path) -> tuple[Identity, Identity]:
 
 
 async def receive_one(client: Client) -> str:
-    async with client.receiver(limit=1, timeout=20) as receiver:
+    async with client.receiver(limit=1, timeout=TIMEOUT) as receiver:
         message = await receiver.next()
         assert message is not None
         message.ack()

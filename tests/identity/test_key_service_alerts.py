@@ -18,10 +18,10 @@ from ciphermq.client import maintenance
 from ciphermq.server.assembly import assemble
 from ciphermq.server.monitoring.metrics import client_alerts
 from ciphermq.server.settings import load_server_settings
-from support.queues.broker import TIMEOUT, Broker
+from support.queues.broker import Broker
 from support.queues.deployment import Deployment
 from support.queues.server_rig import http_client
-from support.waiting import until_async
+from support.waiting import TIMEOUT, until_async
 
 pytestmark = pytest.mark.extended
 

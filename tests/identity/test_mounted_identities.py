@@ -36,7 +36,7 @@ from ciphermq.server.monitoring.metrics import client_alerts
 from support.machine.mounts import DATA, Volume, project, secret_of, volume
 from support.queues.broker import Broker, running_broker
 from support.queues.deployment import Deployment, make_deployment, now_ms
-from support.waiting import until_async
+from support.waiting import TIMEOUT, until_async
 
 Mount = Callable[[str], Path]
 LATER_MS = 2000
@@ -71,7 +71,7 @@ def other(tmp_path_factory: pytest.TempPathFactory) -> Deployment:
 
 async def passes(sender: Client, receiver: Client) -> bool:
     await sender.sender(receiver.name).send(b"hello")
-    async with receiver.receiver(limit=1, timeout=120) as messages:
+    async with receiver.receiver(limit=1, timeout=TIMEOUT) as messages:
         return [each.payload async for each in messages] == [b"hello"]
 
 
@@ -352,7 +352,7 @@ async def test_a_running_client_takes_up_swapped_files(
         await until_async(
             lambda: bob.identity.certificate == new.certificate and not alerts(broker)
         )
-        async with asyncio.timeout(120):
+        async with asyncio.timeout(TIMEOUT):
             while await registered_key(bob) != new.current_key.key_id:
                 await asyncio.sleep(0.01)
         broker.cut()

@@ -11,9 +11,10 @@ import pytest
 from ciphermq import connect
 from ciphermq.cli.main import run
 from ciphermq.errors import IdentityError
-from support.queues.broker import TIMEOUT, Broker
+from support.queues.broker import Broker
 from support.queues.deployment import Deployment
 from support.security.scheduled import schedule
+from support.waiting import TIMEOUT
 
 pytestmark = pytest.mark.extended
 

@@ -53,7 +53,7 @@ from support.security.self_renewal import (
     taking_crls,
 )
 from support.security.softhsm import PIN, make_softhsm
-from support.waiting import until_async
+from support.waiting import TIMEOUT, until_async
 
 pytestmark = pytest.mark.extended
 
@@ -71,7 +71,7 @@ def is_fresh(certificate: Any) -> bool:
 
 async def timer_until(deployment: Deployment, broker: Broker, *clients: Client) -> None:
     """Run the timer until the broker and these clients use fresh certificates."""
-    async with asyncio.timeout(120):
+    async with asyncio.timeout(TIMEOUT):
         while not all(
             map(
                 is_fresh,
@@ -108,7 +108,7 @@ async def test_running_clients_and_broker_are_renewed(tmp_path: Path, engine: En
         certificates = broker.server.web.client_certificates
         await until_async(lambda: len(certificates.warnings()) == 2)
         await timer_until(made, broker, alice, bob)
-        async with asyncio.timeout(60):
+        async with asyncio.timeout(TIMEOUT):
             while certificates.warnings() or await record_end_ms(bob) < now_ms() + 29 * DAY_MS:
                 await certificates.refresh()
                 await asyncio.sleep(0.05)
@@ -140,7 +140,7 @@ async def test_a_sealing_proxys_source_of_records_renews_its_identity(tmp_path: 
 
     made = enrolled_deployment(tmp_path, ["alice"], days_ago=21)
     identity = made.load("alice")
-    async with running_broker(made, on=taking_crls()) as broker, asyncio.timeout(120):
+    async with running_broker(made, on=taking_crls()) as broker, asyncio.timeout(TIMEOUT):
         while not is_fresh(identity.certificate):
             await run_once(made.authority, broker.url)
             await asyncio.to_thread(BrokerRecords(broker.url, identity).revocation_lists)
@@ -268,7 +268,7 @@ async def ask(made: Deployment, broker: Broker, name: str, kind: Any, **members:
         made.load("admin").verifier,
         server_name=None,
         options=None,
-        timeout=60,
+        timeout=TIMEOUT,
     ) as connection:
         return await connection.request(kind, **members)
 
@@ -333,7 +333,7 @@ async def test_a_broker_whose_crl_has_expired_serves_nobody_and_says_so(tmp_path
     http = {"address": Address("127.0.0.1", port)}
 
     async def metrics() -> list[str]:
-        async with httpx.AsyncClient(verify=False, trust_env=False, timeout=60) as client:
+        async with httpx.AsyncClient(verify=False, trust_env=False, timeout=TIMEOUT) as client:
             return (await client.get(f"http://127.0.0.1:{port}/metrics")).text.splitlines()
 
     def age(lines: list[str]) -> float:
@@ -388,7 +388,7 @@ async def test_a_client_is_told_why_the_ca_refuses(
         connect(broker.url, identity=made.load("carol")) as carol,
         connect(broker.url, identity=made.load("bob")) as bob,
     ):
-        async with asyncio.timeout(60):
+        async with asyncio.timeout(TIMEOUT):
             while not any("not-enrolled" in str(vars(each)) for each in caplog.records):
                 await run_once(made.authority, broker.url)
                 await asyncio.sleep(0.2)

@@ -48,6 +48,7 @@ from support.queues.clients import set_timeouts
 from support.queues.deployment import Deployment, now_ms
 from support.security.faulty import Faults, put_between
 from support.security.softhsm import PIN, SoftHsm, make_softhsm
+from support.waiting import TIMEOUT
 
 pytestmark = pytest.mark.extended
 
@@ -418,7 +419,7 @@ async def test_sending_fails_after_its_timeout(
     with pytest.raises((WaitTimeout, TokenAway)):
         await carol.sender("bob").send_many([b"in vain"])
     faults.mend()
-    set_timeouts(carol, send=60)
+    set_timeouts(carol, send=TIMEOUT)
     await carol.sender("bob").send(b"at last")
     async with bob.receiver(limit=1) as messages:
         assert [message.payload async for message in messages] == [b"at last"]

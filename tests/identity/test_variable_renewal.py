@@ -17,12 +17,12 @@ from ciphermq.client.renewal.renewal_agent import run_once
 from ciphermq.crypto.pki import revoke
 from ciphermq.errors import CertificateError, UsageError
 from ciphermq.identity import enrol
-from support.queues.broker import TIMEOUT, Broker, running_broker
+from support.queues.broker import Broker, running_broker
 from support.queues.deployment import Deployment, now_ms
 from support.queues.engines import Engine
 from support.security.self_renewal import ago, logged, taking_crls
 from support.security.variables import Platform, aged_deployment, platform, value_of
-from support.waiting import until_async
+from support.waiting import TIMEOUT, until_async
 
 __all__ = ["platform"]
 

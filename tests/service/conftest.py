@@ -13,6 +13,7 @@ from ciphermq import Service
 from ciphermq._common import limits
 from ciphermq.client.receiving.calls import handling, shared_transactions
 from ciphermq.testing import TemporaryBroker
+from support.waiting import scaled
 
 
 @pytest.fixture
@@ -20,6 +21,11 @@ def broker(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Temporar
     """Ask for it after the database, so that its services end first."""
     monkeypatch.setattr(limits, "NACK_BACKOFF_INITIAL", 0.01)
     monkeypatch.setattr(handling, "REQUEUE_PAUSE_INITIAL", 0.01)
+    # After a minute, a sender resends a message that has no receipt. That would hide a lost message
+    # or receipt from a longer wait, so the default timeouts are only scaled.
+    for method in (TemporaryBroker.run, TemporaryBroker.wait_until_idle):
+        defaults = method.__kwdefaults__
+        monkeypatch.setitem(defaults, "timeout", scaled(defaults["timeout"]))
     with TemporaryBroker() as broker:
         with broker.connect_sync("billing") as client:
             client.update_queue("billing", max_tries=3)

@@ -15,7 +15,7 @@ from ciphermq.testing.services import ServiceThread, wait_while
 from support.queues.background import background_broker
 from support.queues.deployment import make_deployment
 from support.user.pages import DOCS, section
-from support.waiting import until
+from support.waiting import TIMEOUT, until
 
 pytestmark = pytest.mark.extended
 
@@ -73,7 +73,7 @@ class Pair:
         for service, file in (receiving, self.directory / "inbox.db"), (self.sending, self.outbox):
             identity = self.deployment.identity(service.name)
             self.threads.append(ServiceThread(service, file, identity, self.broker.url))
-            wait_while(self.threads[-1].why_not_ready, 60)
+            wait_while(self.threads[-1].why_not_ready, TIMEOUT)
 
     def stop(self):
         while self.threads:

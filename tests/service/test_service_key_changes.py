@@ -13,7 +13,7 @@ import pytest
 
 from ciphermq import Receipts, Service
 from support.key_changes.conformance import KeyChangeConformance, Traffic
-from support.key_changes.holder import CLIENTS, COPY, POLL, TIMEOUT, Holder, NotSent
+from support.key_changes.holder import CLIENTS, COPY, POLL, Holder, NotSent
 from support.key_changes.with_broker import WithBroker
 from support.user.runbooks import running
 from support.waiting import until
@@ -67,7 +67,7 @@ class ServiceProgram:
                 raise NotSent(reason)
             return False
 
-        until(has_left, f"{text} has left the Outbox", seconds=TIMEOUT)
+        until(has_left, f"{text} has left the Outbox")
 
     def handled(self) -> list[str]:
         assert self._worker._runner is not None, "the worker has ended"
@@ -99,7 +99,7 @@ class WorkerHolder(WithBroker):
             serials = {int(each, 16) for each in found.get("certificates", ())}
             return serials <= {self.directory("billing").certificate().serial_number}
 
-        until(needs_no_old_certificate, "the Outbox needs no old certificate", seconds=TIMEOUT)
+        until(needs_no_old_certificate, "the Outbox needs no old certificate")
 
 
 class WebHolder(WorkerHolder):
@@ -130,7 +130,7 @@ class TestWorkerKeyChanges(ServiceConformance):
         billing = holder.programs["billing"]
         later = [billing.add("shop", "later", key) for key in (None, "account")]
         state = billing.sender.state
-        until(lambda: all(state(each).status == "done" for each in later), seconds=TIMEOUT)
+        until(lambda: all(state(each).status == "done" for each in later))
         assert {state(each).status for each in lost} == {"failed"}
         assert "lost" not in holder.handled("shop")
 

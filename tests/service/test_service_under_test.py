@@ -20,7 +20,7 @@ from ciphermq import Message, Service
 from ciphermq.errors import UsageError, WaitTimeout
 from ciphermq.testing import TemporaryBroker
 from support.queues.services import Order, billing_service, place
-from support.waiting import until
+from support.waiting import TIMEOUT, until
 
 pytestmark = pytest.mark.extended
 
@@ -145,11 +145,11 @@ def test_a_running_commit_hook_is_not_idle(database, broker):
 
     @service.handler(senders="shop")
     def handle(order: Order, db):
-        event.listen(db, "after_commit", lambda _: begun.set() or may_end.wait(60))
+        event.listen(db, "after_commit", lambda _: begun.set() or may_end.wait(TIMEOUT))
 
     broker.run(service, database=sessionmaker(engine))
     broker.connect_sync("shop").sender("billing").send('{"id": 1}')
-    assert begun.wait(60)
+    assert begun.wait(TIMEOUT)
     with pytest.raises(WaitTimeout):
         broker.wait_until_idle(timeout=0.5)
     may_end.set()

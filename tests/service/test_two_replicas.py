@@ -32,7 +32,7 @@ from support.queues.services import (
 )
 from support.sql.databases import url_of
 from support.sql.postgres import PASSWORD
-from support.waiting import until, until_async
+from support.waiting import TIMEOUT, until, until_async
 
 pytestmark = pytest.mark.extended
 
@@ -369,7 +369,7 @@ def test_the_other_replica_finishes_for_one_that_dies(
     with started(broker, tmp_path, DIES.format(moment=moment, url=database.url)) as program:
         program.wait_for("the service is ready")
         sent = place_singly(resending_shop, range(4))
-        assert program.process.wait(120) == -9, program.log
+        assert program.process.wait(TIMEOUT) == -9, program.log
     until(lambda: statuses(resending_shop, sent) == ["done"] * 4)
     assert replicas.invoices() == [0, 1, 2, 3]
     assert (len(replicas.calls) == 4) == (moment in ("before the commit", "with a claim"))
@@ -422,7 +422,7 @@ def test_a_job_whose_claim_has_expired_can_run_in_the_other_replica(
 
     def freeze_once(order, message, db):
         if len(replicas.calls) == 1:
-            assert may_end.wait(200)
+            assert may_end.wait(TIMEOUT)
 
     def has_run_again():
         database.execute("UPDATE ciphermq_claims SET expires_ms = 0")

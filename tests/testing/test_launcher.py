@@ -5,13 +5,13 @@ from __future__ import annotations
 import shutil
 import subprocess
 import sys
-import time
 from pathlib import Path
 
 import pytest
 
 from ciphermq.testing.processes import LAUNCH
 from support.sql.postgres import required_binaries
+from support.waiting import scaled, until
 
 WITHOUT_PRCTL = "import ctypes; ctypes.CDLL = lambda _: object()\n"
 PARENT = """\
@@ -42,7 +42,7 @@ def test_the_command_ends_with_a_killed_parent(system: str) -> None:
         parent.kill()
         parent.wait()
         # The pipe ends when the command, its last writer, has ended.
-        assert parent.communicate(timeout=50) == (b"", None)
+        assert parent.communicate(timeout=scaled(50)) == (b"", None)
 
 
 def test_postgres_starts_and_ends_with_a_killed_parent(system: str) -> None:
@@ -53,8 +53,5 @@ def test_postgres_starts_and_ends_with_a_killed_parent(system: str) -> None:
         data = Path(parent.stdout.readline().strip())
         assert (data / "postmaster.pid").exists()
         parent.kill()
-    deadline = time.monotonic() + 100
-    while (data / "postmaster.pid").exists():  # the server removes it as it shuts down
-        assert time.monotonic() < deadline
-        time.sleep(0.05)
+    until(lambda: not (data / "postmaster.pid").exists(), "the server has shut down")
     shutil.rmtree(data.parent)

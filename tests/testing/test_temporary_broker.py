@@ -29,6 +29,7 @@ from ciphermq.errors import (
 )
 from ciphermq.server.server import Server
 from ciphermq.testing import TemporaryBroker
+from support.waiting import TIMEOUT
 
 pytestmark = pytest.mark.extended
 
@@ -126,8 +127,8 @@ def test_a_cancelled_jobs_thread_ends_before_the_files_are_deleted(temporary: Pa
     with TemporaryBroker() as broker:
         client = broker.connect_sync("bob")
         client._loop.start(in_thread(write_slowly, broker.identity("bob")))
-        assert begun.wait(60)
-    assert ended.wait(60)
+        assert begun.wait(TIMEOUT)
+    assert ended.wait(TIMEOUT)
     assert list(temporary.iterdir()) == []
 
 
@@ -147,13 +148,13 @@ async def test_a_cancelled_start_leaves_nothing_behind(
 
     async def start_after_the_cancellation(server: Server) -> object:
         starting.set()
-        cancelled.wait(60)
+        cancelled.wait(TIMEOUT)
         return await start(server)
 
     monkeypatch.setattr(Server, "start", start_after_the_cancellation)
     threads = loop_threads()
     entering = asyncio.create_task(TemporaryBroker().__aenter__())
-    await asyncio.to_thread(starting.wait, 60)
+    await asyncio.to_thread(starting.wait, TIMEOUT)
     entering.cancel()
     cancelled.set()
     with pytest.raises(asyncio.CancelledError):

@@ -10,6 +10,7 @@ from ciphermq.server.sessions import audit_entries
 from ciphermq.service.attempt_counts import FirstDeadLetter
 from ciphermq.service.calls import dead_letter_check
 from ciphermq.service.calls.borrowed_loop import BorrowedLoop
+from support.waiting import TIMEOUT
 
 
 async def test_a_worker_without_the_right_keeps_its_copy_and_causes_no_refusal(
@@ -17,7 +18,7 @@ async def test_a_worker_without_the_right_keeps_its_copy_and_causes_no_refusal(
 ):
     refusals = []
     monkeypatch.setattr(audit_entries, "record_refusal", lambda *each, **_: refusals.append(each))
-    monkeypatch.setattr(dead_letter_check, "_TIMEOUT", 60)
+    monkeypatch.setattr(dead_letter_check, "_TIMEOUT", TIMEOUT)
     async with bob.receiver() as messages:
         await alice.sender("bob").send("an order")
         message = await messages.next()

@@ -9,11 +9,12 @@ import pytest
 
 from ciphermq.errors import WaitTimeout
 from ciphermq.server.engine.embedded import engine
+from support.waiting import TIMEOUT
 
 pytestmark = [pytest.mark.extended, pytest.mark.usefixtures("virtual_time")]
 
 BATCHES = 5
-TIMEOUT = 3.0
+REQUEST_TIMEOUT = 3.0
 
 
 @pytest.mark.parametrize("stalls_at", [None, 0, 2])
@@ -31,11 +32,11 @@ async def test_a_slow_redrive_times_out_only_if_it_stalls(
         if next(steps) == stalls_at:
             await recovered.wait()
         if not recovered.is_set():
-            await asyncio.sleep(TIMEOUT / 3)
+            await asyncio.sleep(REQUEST_TIMEOUT / 3)
         await synced()
 
     connection = await bob._context.connection.wait_connected(TIMEOUT)
-    monkeypatch.setattr(connection, "_timeout", TIMEOUT)
+    monkeypatch.setattr(connection, "_timeout", REQUEST_TIMEOUT)
     monkeypatch.setattr(engine, "_REDRIVE_STEP", 1)
     monkeypatch.setattr(broker.engine, "_synced", sync_slowly)
     try:
@@ -63,10 +64,10 @@ async def test_new_dead_letters_do_not_prolong_a_stalled_redrive(broker, alice, 
         async def add_dead_letter():
             await alice.sender("bob").send("an order")
             (await messages.next()).reject("not-yet")
-            await asyncio.sleep(TIMEOUT / 3)
+            await asyncio.sleep(REQUEST_TIMEOUT / 3)
 
         await add_dead_letter()
-        monkeypatch.setattr(connection, "_timeout", TIMEOUT)
+        monkeypatch.setattr(connection, "_timeout", REQUEST_TIMEOUT)
         redrive = asyncio.create_task(bob.redrive("dead.bob"))
         for _ in range(BATCHES):
             await add_dead_letter()

@@ -12,6 +12,7 @@ from ciphermq.client.receiving.opening.unseal import Unsealer
 from ciphermq.crypto.sealing.seal import ReceiverKey
 from ciphermq.errors import ClockWrong, ConnectFailed
 from support.machine.passing_days import calendar
+from support.waiting import TIMEOUT
 
 __all__ = ["calendar"]
 
@@ -28,7 +29,7 @@ async def test_no_message_fails_when_both_clocks_step(calendar, bob, join, skew,
     calendar.set_clocks(clients=(skew + step) * MINUTE, broker=step * MINUTE)
     await asyncio.gather(*(alice.sender("bob").send("after") for _ in range(5)))
     assert alice._context.connection.connections_made == 2
-    async with bob.receiver(limit=6, timeout=30) as messages:
+    async with bob.receiver(limit=6, timeout=TIMEOUT) as messages:
         assert sorted([each.text async for each in messages]) == [*["after"] * 5, "before"]
 
 
@@ -37,7 +38,7 @@ async def test_a_running_receiver_opens_a_message_from_before_a_step_backwards(
 ):
     calendar.wait(60 * MINUTE)
     await alice.sender("bob").send("first")
-    async with bob.receiver(prefetch=1, limit=2, timeout=30) as messages:
+    async with bob.receiver(prefetch=1, limit=2, timeout=TIMEOUT) as messages:
         first = await messages.next()
         await alice.sender("bob").send("second")
         calendar.set_clocks(clients=-10 * MINUTE, broker=-10 * MINUTE)
@@ -54,7 +55,7 @@ async def test_a_clock_that_is_corrected_during_the_comparison_makes_no_dead_let
         raise ConnectFailed("as when the CRL is not valid by the wrong clock")
 
     calendar.wait(60 * MINUTE)
-    async with bob.receiver(prefetch=1, limit=2, timeout=5) as messages:
+    async with bob.receiver(prefetch=1, limit=2, timeout=TIMEOUT) as messages:
         await alice.sender("bob").send("first")
         first = await messages.next()
         await alice.sender("bob").send("second", ttl=300)
@@ -72,7 +73,7 @@ async def test_a_false_key_is_refused_although_the_batch_opens_only_at_the_secon
 
     calendar.wait(60 * MINUTE)
     (key,) = await alice._key_cache.keys(["bob"])
-    async with bob.receiver(prefetch=1, limit=2, timeout=5) as messages:
+    async with bob.receiver(prefetch=1, limit=2, timeout=TIMEOUT) as messages:
         await alice.sender("bob").send("first")
         first = await messages.next()
         with monkeypatch.context() as patch:
@@ -100,7 +101,7 @@ async def test_a_clock_that_steps_back_during_a_large_payload_makes_no_dead_lett
     await alice.sender("bob").send(bytes(5 * MIB))
     with monkeypatch.context() as patch, pytest.raises(ClockWrong):
         patch.setattr(Unsealer, "open_chunk", step_and_open)
-        async with bob.receiver(timeout=2) as messages:
+        async with bob.receiver(timeout=TIMEOUT) as messages:
             await messages.next()
     await broker.reaches("bob", 1, 0)
 

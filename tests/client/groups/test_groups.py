@@ -41,6 +41,7 @@ from support.queues.broker import Broker
 from support.queues.deployment import Deployment
 from support.queues.engines import client_only
 from support.security.groups import altered
+from support.waiting import TIMEOUT
 
 pytestmark = [pytest.mark.both_engines, pytest.mark.extended]
 
@@ -64,7 +65,9 @@ async def shop(deployment: Deployment, join: Join) -> Client:
     return await join("shop")
 
 
-async def some(client: Client, count: int, queue: str = GROUP, timeout: float = 60.0) -> list[str]:
+async def some(
+    client: Client, count: int, queue: str = GROUP, timeout: float = TIMEOUT
+) -> list[str]:
     """The next messages of the queue, acknowledged."""
     async with client.receiver(queue, limit=count, timeout=timeout) as messages:
         return [message.text async for message in messages]
@@ -104,7 +107,7 @@ async def test_two_members_share_a_queue_and_one_is_killed(
         for session in list(broker.server.context.sessions):
             if session.client == "carol":
                 session.connection.abort()
-        async with asyncio.timeout(60):
+        async with asyncio.timeout(TIMEOUT):
             while len(got) < 20:
                 message = await second.next()
                 assert message is not None
@@ -244,12 +247,12 @@ async def test_only_members_answer_requests(
     receiver = bob.receiver(GROUP)
     task = asyncio.create_task(receiver.run(answer))
     for _ in range(2):
-        reply = await shop.request(GROUP, "?", timeout=60)
+        reply = await shop.request(GROUP, "?", timeout=TIMEOUT)
         assert (reply.sender, reply.text) == ("bob", "done")
     receiver.stop()
     await task
     # A member that was added after the request's group record can answer too.
-    asking = asyncio.create_task(shop.request(GROUP, "?", timeout=60))
+    asking = asyncio.create_task(shop.request(GROUP, "?", timeout=TIMEOUT))
     await alice.groups.add(GROUP, "carol")
     async with carol.receiver(GROUP, limit=1) as messages:
         async for message in messages:
@@ -277,8 +280,8 @@ async def test_a_groups_message_passes_through_outbox_and_inbox(
     place = tmp_path_factory.mktemp("stores")
     with Outbox(place / "out", plaintext=True) as outbox, Inbox(place / "in") as inbox:
         outbox.add("kept", to=GROUP)
-        assert await shop.drain(outbox, limit=20) == 1
-        async with bob.receiver(GROUP, inbox=inbox, limit=1, timeout=60) as messages:
+        assert await shop.drain(outbox, limit=TIMEOUT) == 1
+        async with bob.receiver(GROUP, inbox=inbox, limit=1, timeout=TIMEOUT) as messages:
             assert [message.text async for message in messages] == ["kept"]
 
 

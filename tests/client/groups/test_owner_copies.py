@@ -21,7 +21,7 @@ from ciphermq.protocol import grouprecord
 from client.groups.test_group_log import carol, keys_of, refusing
 from support.machine.passing_days import calendar
 from support.queues.deployment import now_ms
-from support.waiting import until_async
+from support.waiting import TIMEOUT, until_async
 
 pytestmark = [pytest.mark.both_engines, pytest.mark.extended]
 
@@ -411,7 +411,7 @@ async def test_messages_for_a_key_that_the_broker_has_served_and_lost_are_opened
         with refusing(broker):
             await alice.groups.renew(GROUP)
     assert (await alice.groups.renew(GROUP)).clients == ("alice", "carol")
-    async with carol.receiver(GROUP, limit=1, timeout=60) as receiver:
+    async with carol.receiver(GROUP, limit=1, timeout=TIMEOUT) as receiver:
         assert [each.text async for each in receiver] == ["sealed to the unconfirmed key"]
 
 

@@ -15,6 +15,7 @@ from ciphermq.protocol import grouprecord
 from ciphermq.protocol.grouprecord import GroupRecord
 from support.queues.broker import Broker
 from support.queues.deployment import Deployment, now_ms
+from support.waiting import TIMEOUT
 
 pytestmark = pytest.mark.extended
 
@@ -28,7 +29,7 @@ async def registered(broker: Broker) -> GroupRecord:
 
 async def successor(broker: Broker, record: GroupRecord) -> GroupRecord:
     """The broker's next record, long before the hourly check."""
-    async with asyncio.timeout(60):
+    async with asyncio.timeout(TIMEOUT):
         while (newest := await registered(broker)).version <= record.version:
             await asyncio.sleep(0.01)
     return newest

@@ -15,7 +15,7 @@ from ciphermq.errors import IdentityError, KeyRecordRolledBack, Unavailable
 from ciphermq.identity.group_log import GroupLog
 from support.queues.deployment import now_ms
 from support.queues.retries import without_retries
-from support.waiting import until_async
+from support.waiting import TIMEOUT, until_async
 
 pytestmark = pytest.mark.extended
 
@@ -176,7 +176,7 @@ async def test_a_send_goes_on_if_the_state_shows_no_unfinished_removal(
 ):
     with unreadable(directory, fault):
         await alice.sender(GROUP).send("for bob")
-    async with bob.receiver(GROUP, limit=1, timeout=10) as receiver:
+    async with bob.receiver(GROUP, limit=1, timeout=TIMEOUT) as receiver:
         assert [message.text async for message in receiver] == ["for bob"]
 
 

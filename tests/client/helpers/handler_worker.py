@@ -14,6 +14,7 @@ import pytest
 from ciphermq import Client, Inbox, Message, PostgresInbox, sync
 from support.queues.broker import Broker
 from support.queues.deployment import Deployment
+from support.waiting import TIMEOUT, scaled
 
 Handler = Callable[[Message], Awaitable[None]]
 
@@ -27,7 +28,7 @@ class Worker:
         self.blocking = isinstance(client, sync.Client)
         self.receiver: Any = None
         self.inbox: Any = None
-        self.receiver_options: dict[str, Any] = {"timeout": 30}
+        self.receiver_options: dict[str, Any] = {"timeout": scaled(30)}
         self.task: asyncio.Task[None] | None = None
         self.client: Any = client
         self._open_inbox = open_inbox
@@ -120,5 +121,5 @@ async def send(bob: Client, *batches: str) -> None:
 
 
 async def take(bob: Client, count: int, queue: str = "bob") -> list[str]:
-    async with bob.receiver(queue, limit=count, timeout=30) as messages:
+    async with bob.receiver(queue, limit=count, timeout=TIMEOUT) as messages:
         return [message.text async for message in messages]

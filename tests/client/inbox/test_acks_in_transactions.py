@@ -9,7 +9,8 @@ import pytest
 
 from ciphermq import Client, Inbox
 from ciphermq.client.receiving import acks
-from support.queues.broker import TIMEOUT, Broker
+from support.queues.broker import Broker
+from support.waiting import TIMEOUT
 
 pytestmark = pytest.mark.extended
 

@@ -22,9 +22,10 @@ from ciphermq.protocol import ids
 from ciphermq.protocol.numbering import Numbering, Run, new_stream
 from ciphermq.server.broker.state import BrokerLimits
 from client.helpers.numbered import publish
-from support.queues.broker import TIMEOUT, Broker, running_broker
+from support.queues.broker import Broker, running_broker
 from support.queues.deployment import Deployment
 from support.sql.outboxes import Worker
+from support.waiting import TIMEOUT
 
 pytestmark = pytest.mark.extended
 

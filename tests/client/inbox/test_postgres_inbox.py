@@ -27,6 +27,7 @@ from support.queues.clients import Join
 from support.queues.deployment import Deployment
 from support.sql.databases import Database
 from support.sql.pruning import prune_in_the_past
+from support.waiting import TIMEOUT
 
 pytestmark = pytest.mark.extended
 
@@ -271,7 +272,7 @@ async def test_threads_of_a_blocking_receiver_share_an_inbox(
     database: Database,
 ) -> None:
     await alice.sender("bob").send_many(["a", "b"])
-    together = threading.Barrier(2, timeout=60)
+    together = threading.Barrier(2, timeout=TIMEOUT)
 
     def handle(message: Message) -> None:
         with psycopg.connect(database.url) as db, inbox.transaction(db, message):
@@ -291,7 +292,7 @@ async def test_a_lost_database_connection_costs_no_delivery_attempt(
 ) -> None:
     await bob.declare_queue("once", max_tries=1)
     await alice.sender("bob", queue="once").send("a")
-    receiver, attempts = bob.receiver("once", inbox=inbox, timeout=60), []
+    receiver, attempts = bob.receiver("once", inbox=inbox, timeout=TIMEOUT), []
 
     async def handle(message: Message) -> None:
         db = await asyncpg.connect(database.url)

@@ -18,11 +18,11 @@ from ciphermq import Client, Inbox, Message, Outbox, PostgresInbox, Receipts
 from ciphermq.client.receiving.runs import UnsealedBatch
 from ciphermq.errors import AlreadyDone
 from ciphermq.protocol.topology import DeadInfo
-from support.queues.broker import TIMEOUT, Broker
+from support.queues.broker import Broker
 from support.queues.deployment import Deployment
 from support.released import RELEASE_B2, environment, source_of
 from support.sql.outboxes import Worker
-from support.waiting import until_async
+from support.waiting import TIMEOUT, until_async
 
 pytestmark = pytest.mark.extended
 

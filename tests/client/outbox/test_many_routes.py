@@ -7,7 +7,7 @@ import pytest
 from ciphermq import Inbox, Receipts
 from ciphermq.client.outbox.relay import active_relay
 from support.sql.outboxes import Worker, make_outbox
-from support.waiting import until_async
+from support.waiting import TIMEOUT, until_async
 
 pytestmark = pytest.mark.extended
 
@@ -70,7 +70,7 @@ async def test_a_receipt_counts_after_the_idle_routes_were_forgotten(
         await until_async(lambda: relay.confirmed > ORDERS)
         with Inbox(tmp_path / "inbox.db") as inbox:
             async with Worker(bob, inbox):
-                await relay.drained(30)
+                await relay.drained(TIMEOUT)
     assert stored.outbox.state(message_id).status == "done"
 
 

@@ -11,12 +11,12 @@ import pytest
 from ciphermq import Inbox, Outbox, Receipts, connect
 from ciphermq.errors import UnknownKey, Unroutable
 from support.machine.passing_days import Calendar, calendar
-from support.queues.broker import TIMEOUT, Broker
+from support.queues.broker import Broker
 from support.queues.deployment import Deployment
 from support.security.adversary_kit import SECRET, opens, received
 from support.security.scheduled import schedule, stolen_keys
 from support.sql.outboxes import MakeOutbox, Worker, make_outbox
-from support.waiting import until_async
+from support.waiting import TIMEOUT, until_async
 
 pytestmark = pytest.mark.extended
 

@@ -10,9 +10,8 @@ import pytest
 
 from ciphermq import Client, Receipts
 from ciphermq.cli.main import run
-from support.queues.broker import TIMEOUT
 from support.sql.outboxes import AnyOutbox, MakeOutbox, make_outbox
-from support.waiting import until_async
+from support.waiting import TIMEOUT, until_async
 
 pytestmark = pytest.mark.extended
 

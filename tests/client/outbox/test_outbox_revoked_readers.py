@@ -23,11 +23,12 @@ from ciphermq.errors import (
 )
 from ciphermq.server.lost_names import LostNames
 from ciphermq.server.storage.names import NameList
-from support.queues.broker import TIMEOUT, Broker
+from support.queues.broker import Broker
 from support.queues.clients import Join
 from support.queues.deployment import Deployment, now_ms
 from support.security.adversary_kit import flipped, key_record
 from support.sql.outboxes import MakeOutbox, make_outbox
+from support.waiting import TIMEOUT
 
 pytestmark = pytest.mark.extended
 

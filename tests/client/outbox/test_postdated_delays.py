@@ -14,9 +14,8 @@ from ciphermq.client.outbox.relay import postdated_delays
 from ciphermq.crypto.pki.dates import DAY_MS
 from ciphermq.errors import ClockWrong, WaitTimeout
 from support.machine.passing_days import calendar
-from support.queues.broker import TIMEOUT
 from support.sql.outboxes import Worker, make_outbox
-from support.waiting import until_async
+from support.waiting import TIMEOUT, until_async
 
 __all__ = ["calendar", "make_outbox"]
 

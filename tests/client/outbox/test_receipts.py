@@ -32,12 +32,12 @@ from ciphermq.errors import (
 from ciphermq.protocol import ids
 from ciphermq.protocol.receipt import SettledRange
 from ciphermq.server.settings.access_rules import AccessRule
-from support.queues.broker import TIMEOUT, Broker, running_broker
+from support.queues.broker import Broker, running_broker
 from support.queues.clients import Join
 from support.queues.deployment import Deployment
 from support.queues.engines import client_only
 from support.sql.outboxes import AnyOutbox, MakeOutbox, Worker, make_outbox
-from support.waiting import until_async
+from support.waiting import TIMEOUT, until_async
 
 __all__ = ["make_outbox"]
 

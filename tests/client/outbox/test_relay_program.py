@@ -22,12 +22,12 @@ from ciphermq.client.outbox.relay import relay as relays
 from ciphermq.client.outbox.relay.paused_routes import PausedRoutes
 from ciphermq.errors import CertificateError, StoreError, TlsFailed, UnknownReceiver, UsageError
 from support.machine.lossy_proxy import LossyProxy
-from support.queues.broker import TIMEOUT, Broker
+from support.queues.broker import Broker
 from support.queues.deployment import Deployment, now_ms
 from support.sql.databases import Database, url_of
 from support.sql.outboxes import AnyOutbox, MakeOutbox, make_outbox
 from support.sql.postgres import database_link
-from support.waiting import until_async
+from support.waiting import TIMEOUT, until_async
 
 pytestmark = pytest.mark.extended
 
@@ -41,7 +41,7 @@ def short_standby(monkeypatch: pytest.MonkeyPatch) -> None:
 
 async def page_with(port: int, path: str, wanted: str) -> str:
     """Wait until the response has this text."""
-    async with asyncio.timeout(3 * TIMEOUT):
+    async with asyncio.timeout(TIMEOUT):
         while True:
             with suppress(ConnectionError):
                 reader, writer = await asyncio.open_connection("127.0.0.1", port)

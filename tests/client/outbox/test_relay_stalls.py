@@ -18,7 +18,7 @@ from ciphermq.client.outbox.status import read_status
 from ciphermq.identity import enrol
 from ciphermq.protocol import ids
 from support.sql.outboxes import make_outbox
-from support.waiting import until_async
+from support.waiting import TIMEOUT, until_async
 
 pytestmark = pytest.mark.extended
 
@@ -37,7 +37,7 @@ async def test_a_stall_is_reported_until_it_ends(
     broker, alice, bob, make_outbox, monkeypatch, caplog, capsys, cause
 ):
     monkeypatch.setattr(stalls, "_CHECK_INTERVAL", 0.02)
-    monkeypatch.setattr(monitoring, "_COUNT_TIMEOUT", 100)
+    monkeypatch.setattr(monitoring, "_COUNT_TIMEOUT", TIMEOUT)
     stored = make_outbox(receipts=Receipts(resend_after=3600))
     stored.add(b"1")
     async with alice.relay(stored.outbox) as relay:

@@ -10,9 +10,9 @@ from ciphermq import Client
 from ciphermq._common.clock import now_ms
 from ciphermq.identity.mounted_trust import MountedTrust
 from ciphermq.identity.trust import TrustFile
-from support.queues.broker import TIMEOUT
 from support.queues.clients import Join
 from support.queues.deployment import Deployment
+from support.waiting import TIMEOUT
 
 
 async def test_the_next_message_is_sealed_to_the_key_that_was_just_confirmed(

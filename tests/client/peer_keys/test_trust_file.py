@@ -22,6 +22,7 @@ from ciphermq.errors import (
 )
 from ciphermq.identity.trust import TrustFile
 from support.security.sealing import DAY_MS, NOW_MS, MemoryAuthority, Party
+from support.waiting import TIMEOUT
 
 OURS = MemoryAuthority()
 VERIFIER = OURS.verifier()
@@ -193,6 +194,6 @@ def test_processes_do_not_lose_each_others_lines(trust: TrustFile) -> None:
     for worker in workers:
         worker.start()
     for worker in workers:
-        worker.join(60)
+        worker.join(TIMEOUT)
     assert [worker.exitcode for worker in workers] == [0, 0, 0]
     assert len(trust.clients()) == 30

@@ -8,7 +8,8 @@ import pytest
 
 from ciphermq import Client
 from ciphermq.protocol.cmq2.frames import Reconnect
-from support.queues.broker import TIMEOUT, Broker
+from support.queues.broker import Broker
+from support.waiting import TIMEOUT
 
 pytestmark = pytest.mark.extended
 

@@ -7,7 +7,7 @@ import pytest
 
 from ciphermq import Client, Message
 from client.helpers.handler_worker import Worker, kind, url, worker
-from support.queues.call_endings import ENDINGS, TIMEOUT, Calls, without_collection
+from support.queues.call_endings import CALL_TIMEOUT, ENDINGS, Calls, without_collection
 from support.waiting import until_async
 
 __all__ = ["kind", "url", "worker"]
@@ -37,6 +37,6 @@ async def test_a_calls_variables_are_freed_however_it_ends(
 
     with without_collection():
         await bob.sender("bob").send_many(ENDINGS)
-        worker.start(handle, handler_timeout=TIMEOUT)
+        worker.start(handle, handler_timeout=CALL_TIMEOUT)
         await until_async(lambda: len(calls.counts) == len(ENDINGS))
         await calls.check_freed()

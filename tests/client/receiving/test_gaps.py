@@ -31,10 +31,11 @@ from ciphermq.protocol import ids, spans
 from ciphermq.protocol.body import MAX_HEADERS
 from ciphermq.protocol.numbering import Numbering, Run, new_stream
 from client.helpers.numbered import publish
-from support.queues.broker import TIMEOUT, Broker
+from support.queues.broker import Broker
 from support.queues.clients import Join
 from support.queues.deployment import Deployment
 from support.sql.outboxes import MakeOutbox, make_outbox
+from support.waiting import TIMEOUT
 
 pytestmark = pytest.mark.extended
 

@@ -14,6 +14,7 @@ from ciphermq.client.connection import kept_topology
 from ciphermq.errors import Unroutable
 from ciphermq.server.settings.access_rules import AccessRule
 from support.queues.engines import client_only
+from support.waiting import TIMEOUT
 
 pytestmark = [pytest.mark.both_engines, pytest.mark.extended]
 
@@ -160,7 +161,7 @@ async def test_a_subscriber_outlasts_each_removal(queue, broker, alice, bob, joi
     if queue == "work":
         await bob.declare_queue(queue)
         await bob.update_queue(queue, max_tries=7)
-    async with await bob.subscribe("orders", "eu.#", queue=queue, timeout=60) as events:
+    async with await bob.subscribe("orders", "eu.#", queue=queue, timeout=TIMEOUT) as events:
         messages = aiter(events)
         for remove in (restore, lambda: operator.unbind("orders", queue, "eu.#")):
             await remove()

@@ -13,10 +13,9 @@ from ciphermq import connect
 from ciphermq._common import limits
 from ciphermq.client.receiving.opening import unseal
 from ciphermq.errors import KeyMissing
-from support.queues.broker import TIMEOUT
 from support.queues.deployment import now_ms
 from support.security.replaced_keys import change_key, copy_of
-from support.waiting import until_async
+from support.waiting import TIMEOUT, until_async
 
 MAX_TRIES = 2
 

@@ -18,6 +18,7 @@ from ciphermq.errors import InboxError, Unavailable, UsageError, WaitTimeout
 from ciphermq.server.engine.embedded.engine import EmbeddedEngine
 from client.helpers.handler_worker import Handler, Worker, kind, take, url, worker
 from support.queues.broker import Broker
+from support.waiting import TIMEOUT
 
 __all__ = ["kind", "url", "worker"]
 
@@ -220,7 +221,7 @@ async def test_a_standby_goes_on_in_order_after_a_stop(
 
     running = start(worker, handle)
     await broker.until(lambda _: "b1" in worker.seen)
-    async with bob.receiver(exclusive=True, limit=5, timeout=30) as standby:
+    async with bob.receiver(exclusive=True, limit=5, timeout=TIMEOUT) as standby:
         worker.receiver.stop()
         await broker.until(lambda _: broker.queue("bob")[0] > 0)
         worker.go.set()
@@ -234,7 +235,7 @@ async def test_a_standby_takes_over_when_every_handler_is_hung(
     await send(bob, "a1 a2 b1", "b2")
     start(worker, lambda _: worker.hang(), concurrency=2, handler_timeout=0.05)
     await broker.until(lambda _: len(worker.seen) == 2)
-    async with bob.receiver(exclusive=True, limit=4, timeout=30) as standby:
+    async with bob.receiver(exclusive=True, limit=4, timeout=TIMEOUT) as standby:
         assert [each.text async for each in standby] == ["a1", "a2", "b1", "b2"]
 
 
@@ -356,7 +357,7 @@ async def test_retried_and_dead_messages_get_their_receipts(
         with outbox.transaction():
             sent = [outbox.add(text, to="bob") for text in ("a1", "a2")]
         start(worker, handle)
-        await alice.drain(outbox, limit=60)
+        await alice.drain(outbox, limit=TIMEOUT)
         assert [outbox.state(each).status for each in sent] == ["rejected", "done"]
     assert worker.seen == ["a1", "a1", "a2", "a2"]
 

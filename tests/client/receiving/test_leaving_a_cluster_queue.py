@@ -8,6 +8,7 @@ import pytest
 
 from ciphermq import Client
 from support.queues.broker import Broker
+from support.waiting import TIMEOUT
 
 pytestmark = [
     pytest.mark.needs("cluster"),
@@ -39,7 +40,7 @@ async def test_a_server_keeps_nothing_for_a_receiver_that_pauses(
     sent = [str(number) for number in range(40)]
     for text in sent:
         await bob.sender("bob").send(text)
-    async with bob.receiver(limit=len(sent), timeout=60) as messages:
+    async with bob.receiver(limit=len(sent), timeout=TIMEOUT) as messages:
         await broker.until(lambda broker: broker.counter("deliveries") == len(sent))
         (reader,) = broker.engine._readers.of("bob")
         await messages._steps.requeue_unstarted()

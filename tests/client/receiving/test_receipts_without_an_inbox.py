@@ -11,9 +11,8 @@ import pytest
 from ciphermq import Inbox, Outbox, Receipts, sync
 from ciphermq.client import recently_done
 from ciphermq.errors import WaitTimeout
-from support.queues.broker import TIMEOUT
 from support.sql.outboxes import Worker
-from support.waiting import until_async
+from support.waiting import TIMEOUT, until_async
 
 pytestmark = pytest.mark.extended
 

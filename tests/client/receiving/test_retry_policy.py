@@ -14,7 +14,7 @@ from ciphermq.protocol.retry_policy import Reject, Retry, RetryPolicy, backoff
 from ciphermq.testing import TemporaryBroker
 from support.queues.arrivals import arrival
 from support.queues.services import Order, billing_service
-from support.waiting import until
+from support.waiting import TIMEOUT, until
 
 MAX_TRIES = 2
 
@@ -76,14 +76,16 @@ def test_each_counter_limits_attempts_except_for_dead_letters(
         else:
             keyed = counter == "keyed"
             stored = inbox if counter == "stored" else None
-            receiver = client.receiver(queue, inbox=stored, exclusive=keyed, limit=most, timeout=20)
+            receiver = client.receiver(
+                queue, inbox=stored, exclusive=keyed, limit=most, timeout=TIMEOUT
+            )
             receiver.run(handle, key=(lambda message: 1) if keyed else None)
         if is_dead:
             until(lambda: done)
         elif counter == "stored":
             assert [each.reason for each in inbox.rejected()] == ["tries"]
         else:
-            with client.receiver("dead.billing", timeout=20) as receiver:
+            with client.receiver("dead.billing", timeout=TIMEOUT) as receiver:
                 assert receiver.next().dead.reason == "tries"
         assert len(calls) == most
 

@@ -20,6 +20,7 @@ from ciphermq.protocol.message import Payload
 from support.queues.broker import Broker
 from support.queues.deployment import Deployment
 from support.queues.engines import client_only
+from support.waiting import TIMEOUT
 
 pytestmark = pytest.mark.both_engines
 
@@ -30,7 +31,7 @@ BEFORE = datetime(2020, 1, 1, tzinfo=UTC)
 async def received(broker: Broker, client: Client, *texts: str) -> dict[str, float]:
     """Receive these texts, in this order; return how many seconds after its sending each came."""
     found: dict[str, float] = {}
-    async with client.receiver(timeout=60) as messages:
+    async with client.receiver(timeout=TIMEOUT) as messages:
         async for each in messages:
             assert each.text not in found or broker.differs("delayed messages")
             found.setdefault(each.text, time.time() - each.sent_ms / 1000)

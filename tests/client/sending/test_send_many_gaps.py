@@ -9,7 +9,7 @@ import pytest
 
 from ciphermq.errors import QueueFull, Unroutable, WaitTimeout
 from ciphermq.server.sessions.publishing import PublishHandler
-from support.waiting import until_async
+from support.waiting import TIMEOUT, until_async
 
 MESSAGES = [b"%03d" % number + bytes(900) for number in range(8)]
 
@@ -30,7 +30,7 @@ async def test_no_batch_is_stored_behind_one_that_the_broker_has_refused(alice, 
     with pytest.raises(Unroutable):
         await sender.send_many(MESSAGES, progress=progress.append)
     await sender.send_many(MESSAGES[progress[-1] :])
-    async with bob.receiver(limit=len(MESSAGES), timeout=10) as receiver:
+    async with bob.receiver(limit=len(MESSAGES), timeout=TIMEOUT) as receiver:
         assert [message.payload async for message in receiver] == MESSAGES
 
 
@@ -57,7 +57,7 @@ async def test_no_batch_is_stored_behind_one_that_a_full_queue_has_held_too_long
     with pytest.raises(QueueFull):
         await sender.send_many(MESSAGES, progress=progress.append)
     await sender.send(b"the first in the queue")
-    async with bob.receiver(limit=1, timeout=10) as receiver:
+    async with bob.receiver(limit=1, timeout=TIMEOUT) as receiver:
         assert [message.text async for message in receiver] == ["the first in the queue"]
     assert progress == []
 

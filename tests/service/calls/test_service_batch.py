@@ -23,7 +23,7 @@ from ciphermq.service.orm import uncommitted_sends
 from service.helpers.handler_stacks import STACKS, Stack
 from service.helpers.service_processes import started
 from support.queues.services import Order, bill, billing_service, dead_letters, invoices, place
-from support.waiting import until
+from support.waiting import TIMEOUT, until
 
 pytestmark = pytest.mark.extended
 
@@ -55,7 +55,7 @@ class Rig:
     def rows(self, query):
         if not self.is_sqlite:
             return [row[0] for row in self.where.rows(query)]
-        with closing(sqlite3.connect(self.where, timeout=60)) as db:
+        with closing(sqlite3.connect(self.where, timeout=TIMEOUT)) as db:
             return [row[0] for row in db.execute(query)]
 
     @property
@@ -82,7 +82,7 @@ class Rig:
         def send_and_wait():
             with self.shop.transaction() as db:
                 ids = [self.shop.send(db, str(n), to="billing") for n in range(count)]
-            self.broker.wait_until_idle(self.service, allow_errors=True, timeout=120)
+            self.broker.wait_until_idle(self.service, allow_errors=True, timeout=TIMEOUT)
             return [n for n, each in enumerate(ids) if self.shop.state(each).status != "done"]
 
         async with AsyncExitStack() as exits:
@@ -392,7 +392,7 @@ async def test_a_deadlock_between_shared_transactions_uses_no_attempt(rig):
     async def act(n, db, message):
         db.execute("SELECT pg_advisory_xact_lock(%s)", [int(n in (1, 2))])
         if n in (0, 2) and rig.calls.count(n) == 1:
-            both.wait(60)
+            both.wait(TIMEOUT)
 
     rig.broker.connect_sync("billing").update_queue("billing", max_tries=1)
     assert await rig.run(4, act, batch=2, concurrency=2) == []
@@ -492,7 +492,7 @@ def test_after_a_crash_only_its_message_is_rejected(broker, shop, tmp_path):
     states = "messages_ready", "messages_unacked", "messages_delayed"
     for _ in range(2):
         with started(broker, tmp_path, CRASHING) as program:
-            assert program.process.wait(120) == 9
+            assert program.process.wait(TIMEOUT) == 9
     with started(broker, tmp_path, CRASHING):
         admin = broker.connect_sync("admin")
         until(lambda: shop.state(ids[2]).status == "rejected")

@@ -29,7 +29,7 @@ from support.queues.services import (
     invoices,
     place,
 )
-from support.waiting import until
+from support.waiting import TIMEOUT, until
 
 pytestmark = pytest.mark.extended
 
@@ -79,7 +79,7 @@ def test_a_reply_leaves_only_with_an_outcome_that_stands(is_async, database, bro
     broker.run(service, database=database.url)
     shop = broker.connect_sync("shop")
     for number, way in enumerate(ways):
-        reply = shop.request("billing", f'{{"id": {number}}}', timeout=60)
+        reply = shop.request("billing", f'{{"id": {number}}}', timeout=TIMEOUT)
         stands = way in ("commits", "rejects")
         assert reply.text == f'{{"way":"{way if stands else "commits"}"}}'
         assert (reply.headers["call"], reply.content_type) == ("21"[stands], "application/json")
@@ -103,7 +103,9 @@ def test_an_async_handler_may_await_its_reply_and_a_later_task_may_reply(databas
 
     broker.run(service, database=database.url)
     shop = broker.connect_sync("shop")
-    replies = [shop.request("billing", f'{{"id": {each}}}', timeout=60).text for each in (1, 2)]
+    replies = [
+        shop.request("billing", f'{{"id": {each}}}', timeout=TIMEOUT).text for each in (1, 2)
+    ]
     assert replies == ["text", '{"id":2}']
 
 
@@ -125,7 +127,7 @@ def test_a_held_reply_arrives_with_the_id_that_its_handler_got(way, database, br
     shop = broker.connect_sync("shop")
     for number, payload in enumerate(payloads):
         for durable in (True, False):
-            reply = shop.request("billing", f'{{"id": {number}}}', timeout=60, durable=durable)
+            reply = shop.request("billing", f'{{"id": {number}}}', timeout=TIMEOUT, durable=durable)
             assert (reply.id, reply.payload) == (ids[-1], bytes(payload))
 
 
@@ -143,7 +145,8 @@ def test_a_wrong_reply_is_refused_inside_the_transaction(file, broker, shop):
             message.reply(b"right")
 
     broker.run(service, database=file)
-    assert broker.connect_sync("shop").request("billing", '{"id": 1}', timeout=60).text == "right"
+    reply = broker.connect_sync("shop").request("billing", '{"id": 1}', timeout=TIMEOUT)
+    assert reply.text == "right"
     place(shop, 0)  # no request
     broker.wait_until_idle()
     assert checked == [1, 1, 0]
@@ -206,7 +209,7 @@ def test_conflicts_use_no_attempts_in_a_receivers_run(database, broker):
 
     with PostgresInbox(database.url) as inbox, psycopg.connect(database.url) as db:
         inbox.create_tables()
-        client.receiver(inbox=inbox, limit=3, timeout=20).run(handle)
+        client.receiver(inbox=inbox, limit=3, timeout=TIMEOUT).run(handle)
     assert len(database.rows("SELECT 1 FROM ciphermq_inbox_done")) == 1
 
 
@@ -335,7 +338,7 @@ def test_a_changed_max_tries_reaches_a_keyed_receiver(broker):
     client, admin = broker.connect_sync("billing"), broker.connect_sync("admin")
     client.register_key()
     broker.connect_sync("shop").sender("billing").send("order")
-    receiver, calls = client.receiver(exclusive=True, timeout=20), []
+    receiver, calls = client.receiver(exclusive=True, timeout=TIMEOUT), []
 
     def handle(message: Message):
         calls.append(message)

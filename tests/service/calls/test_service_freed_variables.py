@@ -11,7 +11,8 @@ from ciphermq import Service
 from ciphermq.database.guard import TransactionGuard
 from ciphermq.service.calls import worker
 from service.helpers.handler_stacks import Stack
-from support.queues.call_endings import ENDINGS, TIMEOUT, Calls, without_collection
+from support.queues.call_endings import CALL_TIMEOUT, ENDINGS, Calls, without_collection
+from support.waiting import TIMEOUT
 
 OPTIONS = {"transaction": {}, "batch": {"batch": 8}, "claim": {"transaction": False}}
 
@@ -93,7 +94,7 @@ async def check_each_ending(name, mode, function, request, file, monkeypatch):
         handler = claimed_async if function == "async" else claimed
     else:
         handler = stack.handler(lambda payload, _, message: calls.handle(payload, message))
-    service.handler(senders="shop", concurrency=1, timeout=TIMEOUT, **OPTIONS[mode])(handler)
+    service.handler(senders="shop", concurrency=1, timeout=CALL_TIMEOUT, **OPTIONS[mode])(handler)
 
     def send_and_wait():
         for ending in ENDINGS:
@@ -101,7 +102,7 @@ async def check_each_ending(name, mode, function, request, file, monkeypatch):
                 for _ in range(copies):
                     shop.send(db, ending, to="billing")
             if mode == "batch" or ending == ENDINGS[-1]:
-                broker.wait_until_idle(service, allow_errors=True, timeout=120)
+                broker.wait_until_idle(service, allow_errors=True, timeout=TIMEOUT)
 
     async with AsyncExitStack() as exits:
         database = await stack.database(where, exits)

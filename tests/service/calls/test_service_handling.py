@@ -24,7 +24,7 @@ from support.queues.services import (
     invoices,
     place,
 )
-from support.waiting import until
+from support.waiting import TIMEOUT, until
 
 
 @pytest.mark.parametrize("batch", [1, 4])
@@ -257,7 +257,7 @@ def test_a_stop_lets_the_running_handler_commit(file, broker, shop, caplog):
     until(begun.is_set)
     service.stop()
     until(lambda: shop.state(message_id).status == "done")
-    with closing(sqlite3.connect(file, timeout=120)) as db:
+    with closing(sqlite3.connect(file, timeout=TIMEOUT)) as db:
         assert db.execute("SELECT id FROM invoices").fetchall() == [(1,)]
 
 
@@ -308,7 +308,7 @@ def test_the_copies_of_a_slow_message_become_no_dead_letters(database, file, bro
     service, admin = billing_service(), broker.connect_sync("admin")
     admin.update_queue("billing", max_tries=1)
 
-    @service.handler(senders="shop", timeout=200)
+    @service.handler(senders="shop", timeout=TIMEOUT)
     def handle(order: Order, db, message: Message):
         until(lambda: shop.state(message.id).attempts >= 4)
         bill(order, db)
@@ -316,6 +316,6 @@ def test_the_copies_of_a_slow_message_become_no_dead_letters(database, file, bro
     broker.run(shop, database=file)
     broker.run(service, database=database.url)
     place(shop, 1)
-    broker.wait_until_idle(timeout=120)
+    broker.wait_until_idle(timeout=TIMEOUT)
     assert invoices(service) == [1]
     assert not list(admin.rows("queues", "dead."))

@@ -22,6 +22,7 @@ from ciphermq.service.calls import worker
 from ciphermq.testing import InlineBroker
 from service.helpers.handler_stacks import STACKS, Stack, result_of
 from support.suite.soak import sized, soak_only
+from support.waiting import TIMEOUT
 
 pytestmark = pytest.mark.extended
 
@@ -177,7 +178,7 @@ def must_succeed(stack, steps):
 def rows(where, query):
     if hasattr(where, "rows"):
         return [row[0] for row in where.rows(query)]
-    with closing(sqlite3.connect(where, timeout=60)) as db:
+    with closing(sqlite3.connect(where, timeout=TIMEOUT)) as db:
         return [row[0] for row in db.execute(query)]
 
 

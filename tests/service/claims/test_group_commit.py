@@ -23,7 +23,7 @@ from ciphermq.service.claims.table import Claim
 from ciphermq.service.postgres import attempts
 from ciphermq.service.postgres import claims as postgres_claims
 from support.sql.postgres import pgbouncer
-from support.waiting import until
+from support.waiting import TIMEOUT, until
 
 CALLS = 6
 in_postgres = pytest.mark.parametrize("where", ["postgres"], indirect=True)
@@ -93,7 +93,7 @@ class Worker:
         return futures
 
     def results(self, step, calls):
-        return [future.result(60) for future in self.in_one_group(step, calls)]
+        return [future.result(TIMEOUT) for future in self.in_one_group(step, calls)]
 
     @contextmanager
     def busy(self):
@@ -192,7 +192,7 @@ def test_the_plans_are_made_once_and_use_indexes_although_the_tables_were_empty(
 
     database.execute("ANALYZE")
     connection = worker.database._inbox.connection
-    before, after = connection.start(count_scans(calls), lock_wait_ms=1000).result(60)
+    before, after = connection.start(count_scans(calls), lock_wait_ms=1000).result(TIMEOUT)
     assert len(before) == 3
     assert after == before
     plans = worker.sql(
@@ -234,7 +234,7 @@ def steps_with_new_calls(worker):
 
 
 def check_others_are_served(worker, step, futures, result):
-    assert [future.result(60) for future in futures[1:]] == [result] * (CALLS - 1), step
+    assert [future.result(TIMEOUT) for future in futures[1:]] == [result] * (CALLS - 1), step
     if step == "begin":
         counts = worker.sql("SELECT failures, unfinished FROM ciphermq_service_attempts")
         assert counts == [(0, 1)] * (CALLS - 1)
@@ -256,7 +256,7 @@ def test_the_error_of_one_row_fails_only_its_own_call(code, worker, database):
         )
         futures = worker.in_one_group(step, calls)
         check_others_are_served(worker, step, futures, result)
-        assert isinstance(futures[0].exception(60), InboxError)
+        assert isinstance(futures[0].exception(TIMEOUT), InboxError)
         assert futures[0].exception().temporary == (code == "disk_full")
         database.execute(f"DROP TRIGGER refuse ON {name}")
 
@@ -277,17 +277,17 @@ def test_a_locked_row_delays_only_its_own_call_and_costs_no_login(worker, databa
             futures = worker.in_one_group(step, calls)
             check_others_are_served(worker, step, futures, result)
             if step == "begin":  # the caller decides how to wait for a cancellation
-                assert futures[0].result(60) is False
+                assert futures[0].result(TIMEOUT) is False
                 continue
             assert not futures[0].done()
-        assert futures[0].result(60) == result
+        assert futures[0].result(TIMEOUT) == result
     assert worker.sql("SELECT pg_backend_pid()") == backend
 
 
 @in_postgres
 def test_each_call_gets_an_error_of_its_own_if_all_fail(worker, calls, database):
     database.execute("ALTER TABLE ciphermq_claims RENAME TO elsewhere")
-    errors = [future.exception(60) for future in worker.in_one_group("take", calls)]
+    errors = [future.exception(TIMEOUT) for future in worker.in_one_group("take", calls)]
     assert all(isinstance(error, InboxError) for error in errors)
     assert len(set(map(id, errors))) == CALLS
     database.execute("ALTER TABLE elsewhere RENAME TO ciphermq_claims")
@@ -347,8 +347,8 @@ def test_a_renewal_overtakes_a_backlog(worker, calls):
         backlog = [connection.start(count_renewed(), lock_wait_ms=50) for _ in range(20)]
         renewal = worker.threads.submit(worker.store.renew, [call.claim for call in calls])
         until(lambda: len(session._lock._waiters or ()) == 2)
-    renewal.result(60)
-    assert [future.result(60) for future in backlog] == [0] + [CALLS] * 19
+    renewal.result(TIMEOUT)
+    assert [future.result(TIMEOUT) for future in backlog] == [0] + [CALLS] * 19
 
 
 @in_postgres
@@ -376,7 +376,7 @@ def test_two_workers_that_take_claims_in_opposite_orders_get_each_claim_once(wor
     start = threading.Barrier(2)
 
     def take_all(each, calls):
-        start.wait(60)
+        start.wait(TIMEOUT)
         return {
             call.claim.message: known
             for call, known in zip(calls, each.results("take", calls), strict=True)

@@ -13,6 +13,7 @@ from pathlib import Path
 from ciphermq._common import system
 from ciphermq.testing import TemporaryBroker
 from ciphermq.testing.services import wait_while
+from support.waiting import TIMEOUT
 
 
 @dataclass
@@ -32,7 +33,7 @@ class Program:
             assert log.count(text) >= times or not ended, log
             return None if log.count(text) >= times else f"{text!r} is not in:\n{log}"
 
-        wait_while(missing, 120)
+        wait_while(missing, TIMEOUT)
         return self.log
 
 

@@ -17,7 +17,7 @@ from service.helpers.handler_stacks import Stack
 from support.queues.services import place
 from support.sql.databases import url_of
 from support.sql.postgres import PASSWORD
-from support.waiting import until_async
+from support.waiting import TIMEOUT, until_async
 
 SILENCE = b"\0"
 """An answer that never becomes a whole message."""
@@ -130,7 +130,7 @@ class Tenant:
             self.service.stop()
             await self.running
 
-    async def until(self, condition, seconds: float = 90) -> None:
+    async def until(self, condition, seconds: float = TIMEOUT) -> None:
         """Raises the error that has ended the service."""
         await until_async(lambda: self.running.done() or condition(), seconds=seconds)
         if self.running.done():

@@ -17,7 +17,7 @@ from ciphermq.client.receiving.calls.call import HandlerCall
 from ciphermq.client.receiving.consuming.queue_evidence import QueueEvidence
 from ciphermq.service.postgres.database import PostgresDatabase
 from support.queues.services import Order, bill, place
-from support.waiting import until
+from support.waiting import TIMEOUT, until
 
 pytestmark = pytest.mark.extended
 
@@ -31,16 +31,16 @@ class Worker:
 
         def plain(order: Order, db, message):
             self.started.append(message.redelivered)
-            assert self.permits.acquire(timeout=100)
+            assert self.permits.acquire(timeout=TIMEOUT)
             bill(order, db)
 
         async def coroutine(order: Order, db, message):
             self.started.append(message.redelivered)
-            assert await asyncio.to_thread(self.permits.acquire, timeout=100)
+            assert await asyncio.to_thread(self.permits.acquire, timeout=TIMEOUT)
             await db.execute(f"INSERT INTO invoices VALUES ({order.id})")
 
         service = Service("billing", database=database.url)
-        options = {"senders": "shop", "concurrency": 2, "timeout": 200, "batch": batch}
+        options = {"senders": "shop", "concurrency": 2, "timeout": TIMEOUT, "batch": batch}
         service.handler(**options)(coroutine if is_async else plain)
         broker.run(service, database=database.url)
 

@@ -26,7 +26,7 @@ from ciphermq.errors import StoreError, UsageError
 from ciphermq.service.sqlite import handler_queue
 from ciphermq.testing import InlineBroker
 from support.sql.databases import django_connection
-from support.waiting import until
+from support.waiting import TIMEOUT, scaled, until
 
 pytestmark = pytest.mark.extended
 
@@ -106,7 +106,7 @@ def test_without_wal_the_relay_keeps_no_reader_out_while_it_waits(file):
             rows = report.execute("SELECT * FROM notes")
             writing = thread.submit(write)
             until(lambda: statements.count("BEGIN EXCLUSIVE") > 5)
-            assert run(file, "SELECT * FROM copies", timeout=2) == []
+            assert run(file, "SELECT * FROM copies", timeout=scaled(2)) == []
             rows.close()
         writing.result()
         assert relay.ask("PRAGMA synchronous") == [(3,)]
@@ -316,7 +316,7 @@ def test_a_view_writes_while_many_handlers_have_a_backlog(
             served.clear()
             until(lambda: len(set(served)) > 1)
             # The view's wait is counted in jobs, because a busy machine slows the jobs down too.
-            with closing(sqlite3.connect(file, timeout=60)) as view, view:
+            with closing(sqlite3.connect(file, timeout=TIMEOUT)) as view, view:
                 jobs_before = len(served)
                 view.execute("INSERT INTO copies VALUES (1)")
                 assert len(served) - jobs_before <= 15

@@ -28,7 +28,7 @@ from ciphermq.service import runner
 from ciphermq.service.orm import call_locks
 from support.queues.services import count_of
 from support.sql.databases import django_connection
-from support.waiting import until
+from support.waiting import scaled, until
 
 ROWS = 3000
 QUERY = "SELECT number FROM notes"
@@ -37,7 +37,7 @@ ENDINGS = ("return", "raise", "reject", "nack", "requeue", "exit")
 
 
 def run(file, statement):
-    with closing(sqlite3.connect(file, timeout=20)) as db, db:
+    with closing(sqlite3.connect(file, timeout=scaled(20))) as db, db:
         return [row[0] for row in db.execute(statement)]
 
 
@@ -315,7 +315,7 @@ def test_a_lock_in_a_handlers_variables_ends_with_its_call(
     locked = threading.Event()
 
     def own_connection(job: dict, message):
-        db = sqlite3.connect(file, timeout=20)
+        db = sqlite3.connect(file, timeout=scaled(20))
         db.execute("INSERT INTO copies VALUES (1)")
         locked.set()
         end_call(ending, message)

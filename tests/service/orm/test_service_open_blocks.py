@@ -25,6 +25,7 @@ from ciphermq.errors import UsageError
 from ciphermq.service.orm import call_locks
 from support.garbage import collect_garbage
 from support.sql.databases import django_connection
+from support.waiting import scaled
 
 SQLITE = {"ENGINE": "django.db.backends.sqlite3", "OPTIONS": {}}
 
@@ -75,7 +76,7 @@ def bill_all(service, broker, run_sql):
         with service.transaction() as db:
             for name in names:
                 service.send(db, name, to="billing")
-        broker.wait_until_idle(allow_errors=True, timeout=20)
+        broker.wait_until_idle(allow_errors=True, timeout=scaled(20))
     assert run_sql("SELECT name FROM bills ORDER BY name") == ["a", "b", "c", "first"]
 
 
@@ -155,7 +156,7 @@ def test_a_call_is_not_committed_if_a_block_is_left_open_on_another_database(
         with database._connected() as db, db.transaction():
             for name in "ab":
                 service.send(db, name, to="billing")
-        broker.wait_until_idle(allow_errors=True, timeout=60)
+        broker.wait_until_idle(allow_errors=True, timeout=scaled(60))
         assert sorted(other.cursor().execute("SELECT name FROM bills")) == [("a",), ("b",)]
 
 

@@ -19,7 +19,7 @@ from service.helpers.tenancy import tenant_on
 from support.queues.services import count_of, place
 from support.sql.databases import url_of
 from support.sql.postgres import pgbouncer
-from support.waiting import until, until_async
+from support.waiting import scaled, until, until_async
 
 pytestmark = pytest.mark.extended
 
@@ -126,7 +126,7 @@ async def test_a_refused_login_closes_all_idle_connections(name, database, broke
         # A count of all connections could include one that is closing, whose slot would be free.
         tenant.alter_role(f"CONNECTION LIMIT {len(of_calls)}")
         await tenant.service.metrics()  # needs a further connection
-        await tenant.until(lambda: not of_calls & set(tenant.connections()), seconds=20)
+        await tenant.until(lambda: not of_calls & set(tenant.connections()), seconds=scaled(20))
 
 
 @pytest.mark.parametrize("name", ["url", "url async", "django"])
@@ -140,7 +140,9 @@ async def test_a_busy_service_has_four_connections_beside_its_calls(name, databa
         await tenant.until(lambda: len(tenant.connections(WAITS)) == 3)
         await tenant.service.metrics()
         try:  # a login or a logout may be under way, but no idle connection expires so soon
-            await tenant.until(lambda: len(tenant.connections()) == 3 + BESIDE_CALLS, seconds=15)
+            await tenant.until(
+                lambda: len(tenant.connections()) == 3 + BESIDE_CALLS, seconds=scaled(15)
+            )
         finally:
             unblock_calls(tenant)
 

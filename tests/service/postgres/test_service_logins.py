@@ -14,6 +14,7 @@ from ciphermq.errors import StoreError
 from service.helpers.handler_stacks import Stack
 from support.sql.databases import Database, url_of
 from support.sql.postgres import pgbouncer, shared_postgres
+from support.waiting import scaled
 
 pytestmark = pytest.mark.extended
 
@@ -42,7 +43,7 @@ async def test_each_message_has_its_effect(name, encoding, broker, shop, caplog)
         with shop.transaction() as db:
             for _ in range(4):
                 shop.send(db, word, to="billing")
-        broker.wait_until_idle(service, timeout=60)
+        broker.wait_until_idle(service, timeout=scaled(60))
 
     async with AsyncExitStack() as exits:
         where = await stack.database(database, exits)

@@ -30,7 +30,7 @@ from support.queues.services import (
 )
 from support.sql.databases import url_of
 from support.sql.postgres import PASSWORD, database_link
-from support.waiting import until
+from support.waiting import TIMEOUT, until
 
 pytestmark = pytest.mark.extended
 
@@ -65,7 +65,7 @@ async def test_handlers_run_concurrently_on_each_kind_of_pool(kind, database, br
     database.execute("CREATE SCHEMA own; CREATE TABLE own.invoices (id integer)")
     service = Service("billing", database=database.url, identity=broker.identity("billing"))
     sql = sqlalchemy.text if kind.endswith(("engine", "session")) else str
-    threads, tasks = threading.Barrier(2, timeout=60), asyncio.Barrier(2)
+    threads, tasks = threading.Barrier(2, timeout=TIMEOUT), asyncio.Barrier(2)
 
     def plain(order: Order, db):
         threads.wait()
@@ -192,7 +192,7 @@ def test_a_message_that_always_times_out_is_one_dead_letter(database, broker, sh
     service.handler(senders="shop", timeout=1)(hang)
     broker.run(service, database=database.url)
     (message_id,) = place(shop, 1)
-    broker.wait_until_idle(allow_errors=True, timeout=120)
+    broker.wait_until_idle(allow_errors=True, timeout=TIMEOUT)
     assert shop.state(message_id).status == "rejected"
     assert dead_letters(broker) == [("timeout", "")]
 

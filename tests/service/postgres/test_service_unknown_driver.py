@@ -16,6 +16,7 @@ from ciphermq.database import guard_hooks
 from ciphermq.database.private_attributes import WORKING_VERSIONS
 from ciphermq.errors import InboxError
 from support.queues.services import Order
+from support.waiting import TIMEOUT
 
 pytestmark = pytest.mark.extended
 
@@ -85,5 +86,5 @@ def test_receiver_ends_and_leaves_its_message(database, broker, monkeypatch):
 
         with pytest.raises(InboxError, match="_renamed"):
             client.receiver(inbox=inbox).run(handle)
-        with client.receiver(timeout=30) as receiver:
+        with client.receiver(timeout=TIMEOUT) as receiver:
             assert receiver.next().payload == b"order"

@@ -10,7 +10,7 @@ import pytest
 from ciphermq.client.connection.reconnect import ReconnectingConnection
 from ciphermq.client.receiving.consuming.consumer import QueueSubscription
 from support.queues.services import Order, bill, billing_service, invoices, place
-from support.waiting import until
+from support.waiting import TIMEOUT, until
 
 pytestmark = pytest.mark.extended
 
@@ -64,7 +64,7 @@ def test_each_failed_task_is_logged_and_restarted(file, broker, monkeypatch, cap
     "step", [(ReconnectingConnection, "_open_with_retries"), (QueueSubscription, "attach")]
 )
 def test_a_client_connects_again_after_a_bug_in_reconnecting(step, broker, monkeypatch):
-    with broker.connect_sync("billing") as client, client.receiver(timeout=60) as receiver:
+    with broker.connect_sync("billing") as client, client.receiver(timeout=TIMEOUT) as receiver:
         until(lambda: receiver.source.consuming)
         calls = fail_once(monkeypatch, *step)
         broker.drop_connections()

@@ -17,7 +17,7 @@ from ciphermq.testing.processes import free_port
 from service.helpers.handler_stacks import STACKS, Stack
 from service.helpers.service_processes import started
 from support.queues.services import dead_letters, place
-from support.waiting import until, until_async
+from support.waiting import TIMEOUT, scaled, until, until_async
 
 pytestmark = pytest.mark.extended
 
@@ -62,7 +62,7 @@ def test_a_worker_exits_although_its_job_hangs_in_a_pool(tmp_path, broker, shop,
     place(shop, 1)
     with started(broker, tmp_path, HEAD + HUNG_IN_POOL.format(pool=pool), command) as worker:
         worker.wait_for("is hung")
-        assert worker.process.wait(60) == 1
+        assert worker.process.wait(scaled(60)) == 1
     assert "the job has begun" in (tmp_path / "buffered.log").read_text()
 
 
@@ -81,7 +81,7 @@ def test_a_stopped_worker_exits_although_its_loops_pool_hangs(tmp_path, broker, 
     with started(broker, tmp_path, HEAD + HUNG_IN_LOOP, command) as worker:
         worker.wait_for("the job has begun")
         worker.process.terminate()
-        assert worker.process.wait(60) == 0
+        assert worker.process.wait(scaled(60)) == 0
 
 
 def test_an_ordinary_exit_runs_even_a_slow_atexit_function(tmp_path, broker):
@@ -89,7 +89,7 @@ def test_an_ordinary_exit_runs_even_a_slow_atexit_function(tmp_path, broker):
     with started(broker, tmp_path, module) as worker:
         worker.wait_for("the service is ready")
         worker.process.terminate()
-        assert worker.process.wait(60) == 0
+        assert worker.process.wait(TIMEOUT) == 0
         assert "cleaned up" in worker.log
 
 

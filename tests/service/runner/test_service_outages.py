@@ -429,7 +429,7 @@ def test_an_internal_error_of_each_request_is_waited_out(file, broker, monkeypat
     broker.run(shop, database=file.with_name("shop.db"))
     broker.run(billing, database=file)
     (sent,) = place(shop, 1)
-    until(lambda: shop.state(sent).status == "done" and "ack" in failed, seconds=90)
-    until(lambda: not (shop.why_not_ready() or billing.why_not_ready()), seconds=90)
+    until(lambda: shop.state(sent).status == "done" and "ack" in failed)
+    until(lambda: not (shop.why_not_ready() or billing.why_not_ready()))
     assert len(calls) == 2
     assert failed >= {"publish", "nack", ("billing", FrameType.CONSUME)}

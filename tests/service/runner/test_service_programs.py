@@ -19,7 +19,7 @@ from ciphermq import Service
 from ciphermq.errors import KeyMissing
 from ciphermq.testing import TemporaryBroker
 from support.queues.services import Order, dead_letters, place
-from support.waiting import until
+from support.waiting import TIMEOUT, until
 
 MODULE = """
 import os, threading
@@ -65,7 +65,7 @@ def test_a_service_waits_for_the_broker_serves_probes_and_ends_on_sigterm(
 
     broker.stop()
     with (
-        httpx.Client(trust_env=False, timeout=120) as web,
+        httpx.Client(trust_env=False, timeout=TIMEOUT) as web,
         running(broker, tmp_path, "app:service", "--http", f"127.0.0.1:{free_port}") as process,
     ):
         until(lambda: "broker" in get("/health/ready").text)

@@ -13,6 +13,7 @@ from ciphermq import Service
 from ciphermq.errors import Unfinished
 from service.helpers.service_processes import started
 from support.queues.services import place
+from support.waiting import TIMEOUT
 
 pytestmark = pytest.mark.extended
 
@@ -60,7 +61,7 @@ def test_a_signal_ends_a_web_server_that_waits(command, number, tmp_path, broker
     with started(broker, tmp_path, WEB.format(port=free_port), command) as program:
         program.wait_for(WAITS)
         program.process.send_signal(number)
-        program.process.wait(120)
+        program.process.wait(TIMEOUT)
         assert "startup complete" not in program.log
         assert "SIGKILL" not in program.log
 
@@ -124,5 +125,5 @@ def test_a_forwarded_signal_lets_the_running_job_finish(command, tmp_path, broke
             program.process.terminate()
             time.sleep(0.02)
         (tmp_path / "finish").touch()
-        assert program.process.wait(120) == 0
+        assert program.process.wait(TIMEOUT) == 0
         assert "the job has finished" in program.log

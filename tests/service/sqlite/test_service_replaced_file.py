@@ -18,7 +18,7 @@ from ciphermq.service.sqlite.file_identity import FileIdentity
 from ciphermq.testing.services import ServiceThread, wait_while
 from support.queues.services import Order, place
 from support.sql.databases import django_connection
-from support.waiting import until
+from support.waiting import TIMEOUT, until
 
 
 def delete(file: Path) -> None:
@@ -58,7 +58,7 @@ class Billing:
     def start(self) -> None:
         identity = self._broker.identity("billing")
         self.threads.append(ServiceThread(self.service, None, identity, self._broker.url))
-        wait_while(self.threads[-1].why_not_ready, 60)
+        wait_while(self.threads[-1].why_not_ready, TIMEOUT)
 
     def error(self) -> str:
         """Wait until the service has failed, and return its error's text."""

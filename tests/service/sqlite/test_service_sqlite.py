@@ -20,6 +20,7 @@ from ciphermq.errors import UsageError
 from ciphermq.service.sqlite import guard
 from support.queues.services import Order, bill, billing_service, invoices, place
 from support.user.pages import blocks
+from support.waiting import TIMEOUT
 
 
 @pytest.mark.parametrize("annotation", [bytes, str, Message])
@@ -140,7 +141,7 @@ def test_a_cached_statement_writes_nothing_after_sqlites_own_rollback(file):
 @pytest.mark.parametrize("sender", ["new service", "service", "outbox"])
 def test_a_send_after_a_plain_begin_waits_for_the_lock(sender, file, broker):
     service = Service("billing", database=file, identity=broker.identity("billing"))
-    options = {"timeout": 60, "isolation_level": None, "check_same_thread": False}
+    options = {"timeout": TIMEOUT, "isolation_level": None, "check_same_thread": False}
     with (
         closing(sqlite3.connect(file, **options)) as db,
         closing(sqlite3.connect(file, **options)) as other,

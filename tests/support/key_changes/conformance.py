@@ -19,7 +19,7 @@ from typing import ClassVar
 
 import pytest
 
-from support.key_changes.holder import CLIENTS, COPY, TIMEOUT, Holder, NotSent
+from support.key_changes.holder import CLIENTS, COPY, Holder, NotSent
 from support.key_changes.machines import CA, PASSPHRASE, Machines
 from support.key_changes.second_copy import KINDS, Kind, SecondCopy
 from support.waiting import until
@@ -64,7 +64,6 @@ class Traffic:
             until(
                 lambda at=name, wanted=expected: set(wanted) <= set(self._holder.handled(at)),
                 f"{name} has handled {expected}",
-                seconds=TIMEOUT,
             )
             assert self._holder.handled(name) == expected
 
@@ -309,6 +308,5 @@ class KeyChangeConformance:
             until(
                 lambda at=name, wanted=expected: wanted <= holder.refusals(at),
                 f"{name} has refused {expected}",
-                seconds=TIMEOUT,
             )
             assert holder.refusals(name) == expected

@@ -27,7 +27,6 @@ COPY: Final = "copy"
 """The machine that has a copy of another machine's files."""
 POLL: Final = 0.1
 """The seconds that stand for every interval at which a program looks for new files or CRLs."""
-TIMEOUT: Final = 90.0
 
 
 class NotSent(Exception):
@@ -216,7 +215,7 @@ class Holder(ABC):
         newest = files.read_crls(self.machines.root / CA / "ciphermq/ca")
         for name in self.programs:
             directory = self.directory(name)
-            until(lambda at=directory: at.crls() == newest, f"{name} has the CRL", seconds=TIMEOUT)
+            until(lambda at=directory: at.crls() == newest, f"{name} has the CRL")
 
     def supersede(self, heading: str) -> None:
         """Follow the runbook's section on revoking the old certificates of `billing`."""

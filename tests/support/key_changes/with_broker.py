@@ -15,10 +15,10 @@ from ciphermq import Identity, sync
 from ciphermq._common.limits import DAY
 from ciphermq.errors import CertificateError, CertificateKeyChanged, NotFound, TransportError
 from ciphermq.testing.processes import CommandProcess, free_port
-from support.key_changes.holder import CLIENTS, COPY, TIMEOUT, Holder
+from support.key_changes.holder import CLIENTS, COPY, Holder
 from support.key_changes.machines import CA, PASSPHRASE, Machines, clock_moved
 from support.user import pages
-from support.waiting import until
+from support.waiting import TIMEOUT, until
 
 _RUNBOOK: Final = "runbooks/keys"
 _TIMER: Final = "ciphermq ca renew --passphrase-file ca.passphrase"
@@ -96,7 +96,7 @@ class WithBroker(Holder):
             self.programs[COPY].handled()
             return any(row["redeliveries"] for row in self.admin.peek(self.queue("billing")))
 
-        until(is_requeued, "the copy has requeued a message", seconds=TIMEOUT)
+        until(is_requeued, "the copy has requeued a message")
 
     def await_empty_queues(self) -> None:
         def are_empty() -> bool:
@@ -104,7 +104,7 @@ class WithBroker(Holder):
             states = ("ready", "unacked", "delayed")
             return not any(each[f"messages_{state}"] for each in queues for state in states)
 
-        until(are_empty, "the queues are empty", seconds=TIMEOUT)
+        until(are_empty, "the queues are empty")
 
     def check_locked_out(self, name: str, machine: str) -> None:
         with (
@@ -121,7 +121,7 @@ class WithBroker(Holder):
             names = self.programs.keys() - {COPY}
             return all((self.directory(name).state / "cert.pem").exists() for name in names)
 
-        until(is_renewed, "the programs have fetched their certificates", seconds=TIMEOUT)
+        until(is_renewed, "the programs have fetched their certificates")
 
     def revoke(self, name: str) -> None:
         self.machines.follow(_RUNBOOK, "Revoke the key", client=name)
@@ -134,7 +134,7 @@ class WithBroker(Holder):
         self.machines.do(request)
         if "billing" in self.programs:
             # An operator takes a while, in which the running program finds its new sealing key.
-            until(lambda: record.read_bytes() != before, "the key is in use", seconds=TIMEOUT)
+            until(lambda: record.read_bytes() != before, "the key is in use")
         for command in others:
             self.machines.do(command)
         self.machines.follow(_RUNBOOK, "Confirm the key at each sender")

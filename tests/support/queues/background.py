@@ -10,8 +10,9 @@ from typing import Any
 
 from ciphermq._common import system
 from ciphermq.transport.options import LinkOptions
-from support.queues.broker import TIMEOUT, Broker, running_broker
+from support.queues.broker import Broker, running_broker
 from support.queues.deployment import Deployment
+from support.waiting import TIMEOUT
 
 
 @contextmanager

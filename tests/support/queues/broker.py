@@ -28,9 +28,7 @@ from ciphermq.testing.processes import free_port
 from ciphermq.transport import address
 from ciphermq.transport.options import LinkOptions
 from support.queues.deployment import Deployment
-
-TIMEOUT = 60.0
-"""Seconds that a test waits for what must happen. Only a failing test waits that long."""
+from support.waiting import TIMEOUT
 
 
 class Broker:

@@ -16,13 +16,13 @@ from contextlib import contextmanager, suppress
 from typing import Final
 
 from ciphermq import Message, Requeue
-from support.waiting import until, until_async
+from support.waiting import scaled, until, until_async
 
 ENDINGS: Final = (
     *("return", "raise", "raise from", "requeue", "reject", "reject and raise", "cancelled"),
     *("timeout", "raise after timeout"),
 )
-TIMEOUT: Final = 0.2
+CALL_TIMEOUT: Final = 0.2
 """The handler's timeout. If a busy machine lets another call outlast it, that does no harm."""
 
 
@@ -82,7 +82,7 @@ class Calls:
         assert set(self.counts) == set(ENDINGS)
         # A thread may still be leaving a call whose message is settled.
         with suppress(AssertionError):
-            await until_async(lambda: not self._locals, seconds=30)
+            await until_async(lambda: not self._locals, seconds=scaled(30))
         alive = list(self._locals.values())
         assert not alive, f"the variables of these calls are alive: {alive}"
 

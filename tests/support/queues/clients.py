@@ -13,6 +13,7 @@ import pytest
 from ciphermq import Client, connect
 from support.queues.broker import Broker
 from support.queues.deployment import Deployment, make_deployment
+from support.waiting import scaled
 
 Join = Callable[..., Awaitable[Client]]
 
@@ -44,7 +45,7 @@ async def join(deployment: Deployment, broker: Broker) -> AsyncIterator[Join]:
     async with AsyncExitStack() as stack:
 
         async def join(name: str, url: str | None = None, **options: Any) -> Client:
-            options = {"close_timeout": 5.0, **options}
+            options = {"close_timeout": scaled(5), **options}
             return await stack.enter_async_context(
                 connect(url or broker.url, identity=deployment.load(name), **options)
             )

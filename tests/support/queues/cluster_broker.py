@@ -19,9 +19,10 @@ from ciphermq.server.broker import BrokerLimits
 from ciphermq.server.catalog import AtRestKey
 from ciphermq.server.catalog.postgres import PostgresCatalog
 from ciphermq.server.settings import DatabaseSection
-from support.queues.broker import TIMEOUT, Broker
+from support.queues.broker import Broker
 from support.rabbit.rabbitmq import Vhost
 from support.sql.postgres import PASSWORD, USER, Postgres
+from support.waiting import TIMEOUT
 
 DATABASE = "postgres"
 

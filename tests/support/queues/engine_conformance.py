@@ -36,7 +36,7 @@ from support.queues.engine_kit import (
     publish,
     v1_message,
 )
-from support.waiting import until_async
+from support.waiting import TIMEOUT, until_async
 
 Make = Callable[[], Engine]
 
@@ -539,7 +539,7 @@ class EngineConformance:
         assert bytes(await engine.read(owner, dead.tag, 1)) == bytes(parts[0].sealed)
         engine.release(owner)
         assert await engine.redrive("dead.q") == 1
-        async with asyncio.timeout(20):
+        async with asyncio.timeout(TIMEOUT):
             while not (back := await engine.fetch("q", client="r", owner=owner, messages=1)):
                 await asyncio.sleep(0.01)
         assert bytes(await engine.read(owner, back[0].tag, 2)) == bytes(parts[1].sealed)

@@ -21,14 +21,14 @@ from ciphermq.server.broker.pages import PagingOptions
 from ciphermq.server.engine.clock import BrokerClock
 from ciphermq.server.engine.embedded import EmbeddedOptions, StoreOptions
 from ciphermq.server.engine.interface import Delivery, Engine, Published, PublishRequest
-from support.waiting import until_async
+from support.waiting import TIMEOUT, until_async
 
 SMALL = EmbeddedOptions(
     store=StoreOptions(reserve=2**20), paging=PagingOptions(resident=64, page=32), checkpoint=500
 )
 """An embedded engine that soon has pages and checkpoints."""
 
-WAIT = 60.0
+WAIT = TIMEOUT
 """Seconds to wait for something that must happen."""
 
 
@@ -140,13 +140,13 @@ async def counted(engine: Engine, condition: Callable[[], bool]) -> None:
 
 async def publish(engine: Engine, *publishes: PublishRequest) -> list[Published]:
     """Publish in this order, and wait for all."""
-    async with asyncio.timeout(WAIT):
+    async with asyncio.timeout(TIMEOUT):
         return list(await asyncio.gather(*[engine.publish(each) for each in publishes]))
 
 
 async def publish_at_last(engine: Engine, request: PublishRequest) -> None:
     """Publish, and retry as a client does while the queue's older messages are still in flight."""
-    async with asyncio.timeout(WAIT):
+    async with asyncio.timeout(TIMEOUT):
         while True:
             try:
                 await engine.publish(request)
@@ -199,7 +199,7 @@ class Payload:
 
     async def gone(self, engine: Engine) -> None:
         """Wait until it is gone."""
-        async with asyncio.timeout(WAIT):
+        async with asyncio.timeout(TIMEOUT):
             while await self.chunks(engine) is not None:
                 await asyncio.sleep(0.002)
 
@@ -246,7 +246,7 @@ async def fetch(engine: Engine, queue: str = "q", messages: int = 1) -> list[Del
 
 async def fetch_soon(engine: Engine, queue: str) -> Delivery:
     """The first delivery of a queue that other tasks make and fill."""
-    async with asyncio.timeout(WAIT):
+    async with asyncio.timeout(TIMEOUT):
         while True:
             # Clients also retry while RabbitMQ is still starting the queue's replicas.
             with suppress(Unavailable):

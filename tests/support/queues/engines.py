@@ -24,10 +24,11 @@ from contextlib import ExitStack
 
 import pytest
 
-from support.queues.broker import TIMEOUT, Broker
+from support.queues.broker import Broker
 from support.rabbit.rabbitmq import blue, rabbitmq, rabbitmq_shared
 from support.sql.postgres import Postgres, required_binaries
 from support.suite import leftovers
+from support.waiting import TIMEOUT
 
 __all__ = [
     "blue",

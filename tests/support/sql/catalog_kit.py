@@ -22,11 +22,10 @@ from ciphermq.server.catalog import (
 )
 from ciphermq.server.settings import DatabaseSection
 from support.sql.postgres import PASSWORD, USER, Postgres, required_binaries, shared_postgres
-from support.waiting import until_async
+from support.waiting import TIMEOUT, until_async
 
 NOW_MS = 1_800_000_000_000
 AES_KEY = bytes(range(32))
-TIMEOUT = 120.0
 
 Opener = Callable[..., AbstractAsyncContextManager[Any]]
 """Opens the same stored catalog at each call, with the options that it is given."""

@@ -27,6 +27,7 @@ import asyncpg
 import psycopg
 
 from support.sql.postgres import PASSWORD, USER, Postgres, shared_postgres
+from support.waiting import TIMEOUT
 
 BLOCKING = ("psycopg", "sqlalchemy", "django")
 DRIVERS = (*BLOCKING, "psycopg-async", "asyncpg", "sqlalchemy-async")
@@ -195,7 +196,9 @@ async def application(
         stack.callback(app._thread.shutdown, wait=False)
         if driver == "sqlite3":  # `url` is its file
             level = None if autocommit else "DEFERRED"
-            app.connection = await app.do(sqlite3.connect, url, timeout=120, isolation_level=level)
+            app.connection = await app.do(
+                sqlite3.connect, url, timeout=TIMEOUT, isolation_level=level
+            )
         elif driver.startswith("psycopg"):
             kind = psycopg.Connection if app.blocking else psycopg.AsyncConnection
             app.connection = await app.do(kind.connect, url, autocommit=autocommit, **unprepared)

@@ -21,9 +21,8 @@ import psycopg
 
 from ciphermq.testing.processes import descendants
 from support.sql.postgres import PASSWORD, USER, Postgres, required_binaries
-from support.waiting import until
+from support.waiting import TIMEOUT, until
 
-_TIMEOUT: Final = 120.0
 _WAL_WRITERS: Final = {
     "walwriter": {"WalWriterMain"},
     "background writer": {"BgWriterMain", "BgWriterHibernate", "BgwriterMain", "BgwriterHibernate"},
@@ -109,7 +108,7 @@ class Server(Postgres):
         process, self._process = self._process, None
         assert process is not None
         process.send_signal(signal.SIGINT)
-        process.wait(_TIMEOUT)
+        process.wait(TIMEOUT)
 
     # --- backups --------------------------------------------------------------------------------
 
@@ -149,7 +148,7 @@ class Server(Postgres):
 
     def _run(self, program: str, *words: str) -> None:
         command = self._command(program, *words)
-        done = subprocess.run(command, check=False, timeout=_TIMEOUT, **self._options())
+        done = subprocess.run(command, check=False, timeout=TIMEOUT, **self._options())
         assert not done.returncode, done.stdout.decode()
 
 
@@ -222,7 +221,7 @@ class Pair:
 
         The new primary's commits wait for no standby until `rebuild_standby`.
         """
-        assert self.standby.sql(f"SELECT pg_promote(true, {_TIMEOUT:.0f})") == [(True,)]
+        assert self.standby.sql(f"SELECT pg_promote(true, {TIMEOUT:.0f})") == [(True,)]
         self.primary, self.standby = self.standby, self.primary
 
     def rebuild_standby(self) -> None:

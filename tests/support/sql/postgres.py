@@ -25,6 +25,7 @@ from ciphermq._common import system
 from ciphermq.testing.processes import free_port
 from support.sql.postgres_control import PASSWORD, USER, ControlledPostgres, binaries
 from support.suite import leftovers
+from support.waiting import TIMEOUT
 
 __all__ = [
     "PASSWORD",
@@ -148,7 +149,7 @@ class Standby(Postgres):
         """Wait until it has replayed all that the primary has committed."""
         ((position,),) = await self._primary.rows("SELECT pg_current_wal_lsn()::text", "postgres")
         query = f"SELECT pg_last_wal_replay_lsn() >= '{position}'"
-        async with asyncio.timeout(120):
+        async with asyncio.timeout(TIMEOUT):
             while await self.rows(query, "postgres") != [(True,)]:
                 await asyncio.sleep(0.05)
 
@@ -206,7 +207,7 @@ def pgbouncer(server: Postgres, mode: str, *more: str) -> Iterator[int]:
     with (directory / "pgbouncer.log").open("wb") as log:
         process = subprocess.Popen(words, cwd=directory, stdout=log, stderr=log)
     try:
-        deadline = time.monotonic() + 120
+        deadline = time.monotonic() + TIMEOUT
         while True:
             try:
                 socket.create_connection(("127.0.0.1", port)).close()
@@ -219,7 +220,7 @@ def pgbouncer(server: Postgres, mode: str, *more: str) -> Iterator[int]:
         yield port
     finally:
         process.terminate()
-        process.wait(120)
+        process.wait(TIMEOUT)
 
 
 class DatabaseLink:
