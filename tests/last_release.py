@@ -19,7 +19,7 @@ from pathlib import Path
 from support.released import RELEASES, TODAY, environment
 
 TESTS = Path(__file__).parent
-MOVED = {"ciphermq.client.identity": "ciphermq.identity", "ciphermq._common.http": "ciphermq.http"}
+MOVED: dict[str, str] = {}
 """Internal packages that the release's tests import, with today's names. A release empties this."""
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from typing import Final
 
-__version__: Final = "3.0.0"
+__version__: Final = "4.0.0"
 """The same version as in ``pyproject.toml``. Programs report this constant instead of the package's
 metadata, because an editable installation keeps the metadata from when it was installed.
 """

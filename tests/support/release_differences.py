@@ -7,14 +7,7 @@ from pathlib import Path
 
 import pytest
 
-INTENDED: dict[str, list[str]] = {
-    "`connection_type` makes no client an administrator, so the server doesn't warn of that": [
-        "test_the_guide_delivers_three_messages"
-    ],
-    "The table of public keys has a second row for a receiver that signs its key": [
-        "test_an_example_runs_without_the_calls_of_linux[sender_receiver-*"
-    ],
-}
+INTENDED: dict[str, list[str]] = {}
 """By reason, the names of the tests that must fail. `*` stands for any text. Each reason is a break
 that the changelog lists. A release empties this table."""
 

@@ -28,6 +28,7 @@ RELEASE_B7 = "ddd70f38"
 RELEASE_2_0 = "7f6ce1cf"
 RELEASE_2_1 = "aaddc34f"
 RELEASE_2_2 = "3dbe57eb"
+RELEASE_3_0 = "cd3c310af"
 RELEASES = (
     RELEASED,
     RELEASE_B1,
@@ -40,6 +41,7 @@ RELEASES = (
     RELEASE_2_0,
     RELEASE_2_1,
     RELEASE_2_2,
+    RELEASE_3_0,
 )
 TODAY = Path(__file__).resolve().parents[2] / "src"
 

@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from ciphermq._common.limits import V1_WINDOW
+from support.released import RELEASE_2_2, source_of
 from support.user.terminals import Terminals
 
 pytestmark = pytest.mark.extended
@@ -71,10 +72,10 @@ def test_two_receivers_get_every_line(tmp_path: Path, free_port: int, pace: dict
 
 
 def test_a_receiver_gets_the_queue_that_its_sender_declared_under_2_2(
-    tmp_path: Path, free_port: int, previous_release: Path
+    tmp_path: Path, free_port: int, tmp_path_factory: pytest.TempPathFactory
 ) -> None:
     """The sender came first, so it owns the queue. Its first run fails for lack of a key."""
-    old = {"PYTHONPATH": str(previous_release)}
+    old = {"PYTHONPATH": str(source_of(RELEASE_2_2, tmp_path_factory))}
     receive = "ciphermq receiver --config receiver/config.json"
     with Terminals(tmp_path, {"CIPHERMQ_HTTP__ADDRESS": ""}) as terminals:
         set_up(terminals, free_port)

@@ -1,4 +1,8 @@
-"""The ready-made programs beside those of the previous release, which sign nothing."""
+"""The ready-made programs beside those of releases.
+
+The programs of 2.2.0 sign nothing. They stand for the peers of 1.x here, and leave the unsigned
+messages that can still wait in a queue.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +13,7 @@ import pytest
 
 from ciphermq.cli.main import run
 from ciphermq.testing.processes import CommandProcess
-from support.released import environment
+from support.released import RELEASE_2_2, environment, source_of
 from support.waiting import until
 from v1.helpers.classic import ClassicDeployment
 from v1.helpers.v1_server import threaded_server, write_config
@@ -18,16 +22,17 @@ pytestmark = pytest.mark.extended
 
 
 class Site(ClassicDeployment):
-    previous_release: Path
+    release: Path
+    """The code that `released` runs."""
 
-    def previous(self, program: str, *words: str) -> CommandProcess:
+    def released(self, program: str, *words: str) -> CommandProcess:
         if program != "server":
             words = ("-c", str(self.file("1.4", program)), *words)
         variables = {
-            "PYTHONPATH": environment(self.previous_release)["PYTHONPATH"],
+            "PYTHONPATH": environment(self.release)["PYTHONPATH"],
             **({"CIPHERMQ_STORAGE__RESERVE_MB": "1"} if program == "server" else {}),
         }
-        log = self.directory / f"previous-{program}.out"
+        log = self.directory / f"released-{program}.out"
         process = CommandProcess(program, [program, *words], log=log, environment=variables)
         self._processes.append(process)
         return process
@@ -41,20 +46,20 @@ class Site(ClassicDeployment):
 
 
 @pytest.fixture
-def site(tmp_path: Path, previous_release: Path) -> Iterator[Site]:
+def site(tmp_path: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
     made = Site(tmp_path)
-    made.previous_release = previous_release
+    made.release = source_of(RELEASE_2_2, tmp_path_factory)
     yield made
     made.close()
 
 
 def test_unchanged_files_become_safe_and_a_backlog_is_not_lost(site: Site) -> None:
     with threaded_server(write_config(site.directory, site.port)):
-        receiver = site.previous("receiver", "--count", "1")
+        receiver = site.released("receiver", "--count", "1")
         receiver.wait_for("Subscribed to queue")
         assert site.today("sender", "--count", "1", allow_unsigned=["receiver_1"]) == 0
         assert receiver.wait() == 0
-        assert site.previous("sender", "--count", "3").wait() == 0
+        assert site.released("sender", "--count", "3").wait() == 0
 
         receiver = site.receiver("1.4", "--count", "2")
         receiver.wait_for("--retry-refused")
@@ -65,17 +70,31 @@ def test_unchanged_files_become_safe_and_a_backlog_is_not_lost(site: Site) -> No
         assert site.senders[3:] == [None] * 3
         assert not list(site.directory.rglob("*.refused"))
 
-        # The previous release opens a signed message, and knows the lines that ours has written.
+        # 2.2.0 opens a signed message, and knows the lines that ours has written.
         assert site.today("sender", "--count", "1") == 0
-        assert site.previous("receiver", "--count", "1").wait() == 0
+        assert site.released("receiver", "--count", "1").wait() == 0
         assert len(site.senders) == 7
 
 
-def test_the_previous_server_needs_allow_unsigned_in_both_files(site: Site) -> None:
+def test_a_server_without_signatures_needs_allow_unsigned_in_both_files(site: Site) -> None:
     config = write_config(site.directory, site.port)
-    site.previous("server", "--config", str(config)).wait_for("ciphermq ready on")
+    site.released("server", "--config", str(config)).wait_for("ciphermq ready on")
     assert site.today("receiver") != 0
     site.receiver("1.4", allow_unsigned=True).wait_for("Subscribed to queue")
     assert site.today("sender", sender={"max_retries": 1}) == 5
     assert site.today("sender", "--count", "2", allow_unsigned=True) == 0
     until(lambda: site.senders == [None, None])
+
+
+def test_the_previous_release_and_this_one_verify_each_others_signatures(
+    site: Site, previous_release: Path
+) -> None:
+    site.release = previous_release
+    with threaded_server(write_config(site.directory, site.port)):
+        receiver = site.released("receiver", "--count", "1")
+        receiver.wait_for("Subscribed to queue")
+        assert site.today("sender", "--count", "1") == 0
+        assert receiver.wait() == 0
+        assert site.released("sender", "--count", "1").wait() == 0
+        assert site.today("receiver", "--count", "1") == 0
+    assert site.senders == ["sender_1", "sender_1"]

@@ -24,7 +24,7 @@ from ciphermq.identity.outbox_holds import outbox_holds
 from cli.live import broker, deployment, receive, send
 from cli.stored import run_json
 from support.machine.passing_days import calendar
-from support.released import environment
+from support.released import RELEASE_2_2, RELEASES, environment, source_of
 from support.security.scheduled import schedule
 
 __all__ = ["broker", "calendar", "deployment"]
@@ -225,13 +225,17 @@ def test_a_lost_secret_is_an_error_until_nothing_needs_it(capsys) -> None:
     assert received() == [SMALL] * 2
 
 
-def test_documents_of_the_previous_release_are_not_sent_again(previous_release) -> None:
+@pytest.mark.parametrize("release", [RELEASE_2_2, RELEASES[-1]], ids=["2.2.0", "previous"])
+def test_documents_that_a_release_has_sent_are_not_sent_again(
+    release: str, tmp_path_factory: pytest.TempPathFactory
+) -> None:
+    source = source_of(release, tmp_path_factory)
     contents = {"DOE_JANE": SMALL, "moved": LARGE[:200_000], "reused": b"old"}
     for name, content in contents.items():
         Path(name).write_bytes(content)
         words = ["send", "bob", name, "--whole", "--outbox", "a/outbox", "-i", "alice"]
         command = [sys.executable, "-m", "ciphermq", *words]
-        subprocess.run(command, env=environment(previous_release), check=True, timeout=60)
+        subprocess.run(command, env=environment(source), check=True, timeout=60)
     Path("moved").rename("renamed")
     Path("reused").write_bytes(b"new")
     sent("reused")

@@ -260,7 +260,7 @@ async def test_an_outbox_without_the_table_names_its_migration_and_still_sends(
 
 
 @pytest.mark.extended
-async def test_a_relay_of_the_previous_release_repeats_nothing_and_hides_no_loss(
+async def test_a_relay_of_the_previous_release_resends_what_the_broker_has_lost(
     broker: Broker, alice: Client, bob: Client, make_outbox: MakeOutbox, previous_release: Path
 ) -> None:
     stored = make_outbox()
@@ -275,13 +275,12 @@ async def test_a_relay_of_the_previous_release_repeats_nothing_and_hides_no_loss
         env=environment(previous_release),
     ) as relay:
         try:
-            await until_async(lambda: not stored.outbox.promised)
+            await until_async(lambda: watched(stored) == (2, 2) and not stored.outbox.promised)
         finally:
             relay.terminate()
             await asyncio.to_thread(relay.wait)
-    assert await alice.drain(stored.outbox, limit=TIMEOUT) == 1
-    assert await payloads(bob) == [b"sent by the old relay", b"confirmed to today's relay"]
-    assert watched(stored) == (1, 1)
+    assert await alice.drain(stored.outbox, limit=TIMEOUT) == 0
+    assert sorted(await payloads(bob)) == [b"confirmed to today's relay", b"sent by the old relay"]
 
 
 async def leave_receipts(alice: Client, bob: Client, stored: AnyOutbox) -> None:

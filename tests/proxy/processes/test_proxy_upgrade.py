@@ -15,7 +15,7 @@ from proxy.helpers.running import children, command, route, said
 from support.rabbit.amqp import Broker, Closed, connect
 from support.rabbit.proxy import Proxy
 from support.rabbit.sealed_amqp import Company
-from support.released import RELEASE_2_0, TODAY, source_of
+from support.released import RELEASE_2_0, RELEASE_2_2, RELEASES, TODAY, source_of
 from support.waiting import until_async
 
 pytestmark = pytest.mark.extended
@@ -34,8 +34,11 @@ class Installation:
 
 
 @pytest.fixture
-def installation(previous_release: Path, tmp_path: Path) -> Installation:
-    return Installation(tmp_path / "installed", previous_release)
+def installation(
+    request: pytest.FixtureRequest, tmp_path: Path, tmp_path_factory: pytest.TempPathFactory
+) -> Installation:
+    release = getattr(request, "param", RELEASES[-1])
+    return Installation(tmp_path / "installed", source_of(release, tmp_path_factory))
 
 
 @pytest.fixture
@@ -90,6 +93,7 @@ async def test_a_worker_that_dies_is_replaced_by_one_of_today(
         await client.close()
 
 
+@pytest.mark.parametrize("installation", [RELEASE_2_2], indirect=True)
 @pytest.mark.parametrize("is_strict", [True, False])
 async def test_a_proxy_that_relies_on_former_defaults_goes_on_until_the_operator_has_chosen(
     proxy: Proxy, installation: Installation, tmp_path: Path, is_strict: bool

@@ -454,42 +454,38 @@ import ciphermq
 
 service = ciphermq.Service("billing", database={file!r})
 service.on_start(lambda db: db.execute("CREATE TABLE IF NOT EXISTS invoices (id integer)"))
-{setup}
+from ciphermq.client.outbox.relay import follower_rows
+from ciphermq.client.receiving.calls import series
+series.SERIES_TIME = follower_rows._REQUEST_LIFETIME = 1e5
 
 @service.handler(senders=["shop", "billing"])
 def handle(order: dict, db, message):
     db.execute("INSERT INTO invoices VALUES (?)", [order["id"]])
-    if order["id"] == 10 and getattr(message.origin, "is_follower", False):
+    if order["id"] == 10 and message.origin.is_follower:
         os._exit(3)
 
 logging.basicConfig(level=logging.INFO)
 asyncio.run(service.run())
 """
 
-WITHOUT_TIME_LIMITS = """
-from ciphermq.client.outbox.relay import follower_rows
-from ciphermq.client.receiving.calls import series
-series.SERIES_TIME = follower_rows._REQUEST_LIFETIME = 1e5
-"""
-
 
 def worker(broker, file, name, release=None):
     (directory := file.with_name(name)).mkdir()
-    path, setup = ([str(release)], "") if release else ([], WITHOUT_TIME_LIMITS)
-    return started(broker, directory, WORKER.format(path=path, file=str(file), setup=setup), "app")
+    module = WORKER.format(path=[str(release)] if release else [], file=str(file))
+    return started(broker, directory, module, "app")
 
 
-def test_a_worker_of_the_previous_release_ignores_followers(
+def test_a_worker_of_the_previous_release_handles_each_follower_once(
     file, broker, shop, monkeypatch, previous_release
 ):
-    monkeypatch.setattr(followers, "wanted_in", lambda _: 8)  # as if another replica had asked
+    monkeypatch.setattr(followers, "wanted_in", lambda _: 8)
     hostile = HostileBroker(broker, monkeypatch)
     sizes = []
     hostile.withholds = lambda header: sizes.append(header.count)
     with worker(broker, file, "old", previous_release):
-        wait_for(shop, place(shop, *range(20), key="a")[-1])
+        wait_for(shop, place(shop, *range(20, 40), key="a")[-1])
     assert max(sizes) == 9
-    assert effects(file) == list(range(20))
+    assert effects(file) == list(range(20, 40))
 
 
 def test_the_previous_release_takes_over_after_a_crash_in_a_series(file, broker, previous_release):

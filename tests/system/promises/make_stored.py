@@ -5,12 +5,16 @@
 Makes `stored-COMMIT.tar.xz` here: a broker's directory with a journal and a catalog, an Inbox and
 an Outbox half done, identities, one of them exported, and a proxy's configuration. From 2.0.0b1
 on it also has a group with a former key, delayed messages, a large payload, an audit trail and a
-sealed AMQP message. The old code runs from a copy of that commit, on the packages installed here.
+sealed AMQP message. From 3.0.0 on it has an Outbox's watched rows, a sent document, and a second
+deployment with signed text messages and a sender's position.
+
+The old code runs from a copy of that commit, on the packages installed here.
 Names and keys in it are for tests alone.
 """
 
 from __future__ import annotations
 
+import json
 import os
 import signal
 import subprocess
@@ -18,7 +22,8 @@ import sys
 import tarfile
 import tempfile
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
 from ciphermq.testing.processes import free_port
@@ -75,6 +80,55 @@ def store_later_formats(where: Path, run: Callable[..., None]) -> None:
     for name in ("alice", "bob"):
         run("keys", "export", "keys", "-i", name)
     run("", program=SEAL_AMQP)
+
+
+def store_document(run: Callable[..., None]) -> None:
+    """Leave an Outbox that remembers a sent document; the broker is running."""
+    run("identity", "add", "frank", "--no-passphrase")
+    run("keys", "renew", "-i", "frank")
+    run("send", "frank", "first.txt", "--whole", "--outbox", "documents.outbox", "-i", "alice")
+
+
+def store_signed_lines(
+    where: Path, environment: dict[str, str], run: Callable[..., None], port: int
+) -> None:
+    """Leave the deployment `signed`, whose sender has followed a file of which 25 lines wait."""
+    run("init", "signed", "--sender", "sender_1", "--receiver", "receiver_1", "--port", str(port))
+    receive = ("receiver", "--config", "signed/identities/receiver_1/config.json")
+    sender = where / "signed/identities/sender_1"
+    lines = where / "signed/lines.txt"
+    lines.write_bytes((where / "first.txt").read_bytes())
+
+    def is_sent() -> bool:
+        positions = (json.loads(file.read_text()) for file in sender.glob("data/*.position"))
+        return any(each["offset"] == lines.stat().st_size for each in positions)
+
+    with broker_running("signed", where, environment):
+        run(*receive, "--wait", "1")
+        words = ["sender", "--config", sender / "config.json", "--follow", lines]
+        command = [sys.executable, "-m", "ciphermq", *words]
+        with subprocess.Popen(command, cwd=where, env=environment) as following:
+            while not is_sent():
+                assert following.poll() is None
+                time.sleep(0.05)
+            following.terminate()
+        run(*receive, "--count", "15")
+
+
+@contextmanager
+def broker_running(home: str, where: Path, environment: dict[str, str]) -> Iterator[None]:
+    """Run the broker of the deployment `home`, and kill it at the end."""
+    broker = subprocess.Popen(
+        [sys.executable, "-m", "ciphermq", "server", "--config", f"{home}/server/config.toml"],
+        cwd=where, env=environment, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL,
+    )  # fmt: skip
+    try:
+        assert broker.stdout is not None
+        broker.stdout.readline()
+        yield
+    finally:
+        broker.send_signal(signal.SIGKILL)
+        broker.wait()
 
 
 def configure_proxy(where: Path, environment: dict[str, str]) -> None:
@@ -139,13 +193,8 @@ def main(commit: str) -> None:
         (where / "second.txt").write_text("".join(f"second {n:02}\n" for n in range(LINES)))
         run("init", "home")
         run("identity", "add", "alice", "bob", "carol", "--no-passphrase")
-        broker = subprocess.Popen(
-            [sys.executable, "-m", "ciphermq", "server", "--config", "home/server/config.toml"],
-            cwd=where, env=environment, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL,
-        )  # fmt: skip
-        try:
-            assert broker.stdout is not None
-            broker.stdout.readline()
+        is_3_0_or_later = (old / "src/ciphermq/v1/cli/position.py").exists()
+        with broker_running("home", where, environment):
             run("receive", "-i", "bob", "--wait", "1")
             run("send", "bob", "first.txt", "-i", "alice", "--outbox", "alice.outbox")
             inbox = ("--inbox", "bob.inbox", "--raw", "--to", "got.txt")
@@ -156,9 +205,8 @@ def main(commit: str) -> None:
             run("send", "bob", "second.txt", "--exchange", "orders", "-k", "eu.de", "-i", "bob")
             if (old / "src/ciphermq/amqp").exists():
                 store_later_formats(where, run)
-        finally:
-            broker.send_signal(signal.SIGKILL)
-            broker.wait()
+            if is_3_0_or_later:
+                store_document(run)
         options = (
             "--outbox",
             "alice.outbox",
@@ -169,6 +217,8 @@ def main(commit: str) -> None:
         )
         run("send", "bob", "second.txt", "-i", "alice", *options, fails=True)
         run("identity", "export", "carol", "carol.identity")
+        if is_3_0_or_later:
+            store_signed_lines(where, environment, run, port)
         configure_proxy(where, environment)
         with tarfile.open(HERE / f"stored-{commit}.tar.xz", "w:xz", preset=9) as archive:
             archive.add(where, arcname=".", filter=_without_reserve)

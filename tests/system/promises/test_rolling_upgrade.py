@@ -33,7 +33,7 @@ KEYS = 16
 TIMEOUT = 120
 
 SHOP = """
-import asyncio, os, signal, sys
+import asyncio, os, signal
 import ciphermq
 
 def reported():
@@ -44,11 +44,10 @@ async def main():
     stop = asyncio.Event()
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, stop.set)
     async with ciphermq.connect(wait=60) as client:
-        if sys.argv[1] == "upgraded":
-            outbox = ciphermq.Outbox("shop.db", identity="shop")
-            print("encrypted", outbox.encrypt_waiting(), flush=True)
-        else:
-            outbox = ciphermq.Outbox("shop.db")
+        outbox = ciphermq.Outbox("shop.db", identity="shop")
+        with outbox.transaction() as db:
+            (rows,) = db.execute("SELECT count(*) FROM ciphermq_outbox_waiting").fetchone()
+        print("waiting", rows, flush=True)
 
         def sell():
             with outbox.transaction() as db:
@@ -113,7 +112,7 @@ class System:
         module, *words = {
             "archive": "ciphermq receive --inbox archive.db --to archived",
             "printer": "ciphermq receive --to printed",
-            "shop": f"shop {'upgraded' if source == TODAY else 'old'}",
+            "shop": "shop",
             "lab": "ciphermq send archive results --outbox lab.db",
         }.get(name, "ciphermq run billing").split()
         identity = name if name in CLIENTS else "billing"
@@ -214,5 +213,5 @@ def test_a_rolling_upgrade_loses_nothing_and_repeats_no_effect(system: System) -
     assert sorted(numbers("archived", "lab")) == list(range(1, system.results + 1))
     assert set(numbers("printed", "shop")) == set(sold)  # without an Inbox: at least once
     assert len({release for *_, release in effects}) == 2
-    assert int(system.running["shop"].wait_for(r"encrypted (\d+)")[1]) > 0
+    assert int(system.running["shop"].wait_for(r"waiting (\d+)")[1]) > 0
     print(f"{len(sold)} sales, {system.results} results, {len(effects)} effects")

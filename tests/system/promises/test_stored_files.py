@@ -9,6 +9,7 @@ from __future__ import annotations
 import json
 import os
 import re
+import shutil
 import signal
 import subprocess
 import sys
@@ -22,7 +23,7 @@ import pytest
 from ciphermq.testing.processes import free_port
 from ciphermq.version import __version__
 from support.machine.faketime import faketime_variables, needs_faketime
-from support.released import RELEASED
+from support.released import RELEASE_3_0, RELEASED, RELEASES
 
 HERE = Path(__file__).parent
 ARCHIVES = sorted(HERE.glob("stored-*.tar.xz"))
@@ -74,10 +75,10 @@ class Deployment:
         assert ended.returncode == 0, ended.stderr
         return ended.stdout
 
-    def serve(self) -> None:
+    def serve(self, home: str = "home") -> None:
         """Start today's broker on the stored directory."""
         self.broker = subprocess.Popen(
-            [*self.python, "-m", "ciphermq", "server", "--config", "home/server/config.toml"],
+            [*self.python, "-m", "ciphermq", "server", "--config", f"{home}/server/config.toml"],
             cwd=self.folder,
             env=self.environment,
             stdout=subprocess.PIPE,
@@ -111,6 +112,12 @@ since_b1 = pytest.mark.parametrize(
     ids=lambda path: path.name.split(".")[0],
     indirect=True,
 )
+since_3_0 = pytest.mark.parametrize(
+    "stored",
+    [HERE / f"stored-{commit}.tar.xz" for commit in RELEASES[RELEASES.index(RELEASE_3_0) :]],
+    ids=lambda path: path.name.split(".")[0],
+    indirect=True,
+)
 
 
 def test_all_that_waits_comes_once_and_in_order(stored: Deployment) -> None:
@@ -141,6 +148,50 @@ def test_stored_groups_delays_large_payloads_and_audit_trail_are_read(stored: De
     # The trail has the start of the released broker, and the start of today's.
     assert set(re.findall(r'"version":"([^"]+)"', shown)) - {__version__}
     assert __version__ in shown
+
+
+@since_3_0
+def test_watched_rows_are_resent_after_the_broker_has_lost_its_data(stored: Deployment) -> None:
+    shutil.rmtree(stored.folder / "home/server/data")
+    (stored.folder / "home/server/data").mkdir()
+    stored.run("journal", "start-empty", "home/server", broker=False)
+    stored.serve()
+    stored.run("keys", "renew", "-i", "bob")
+    stored.run("queues", "declare", "bob", "-i", "bob")
+    stored.run("send", "bob", "second.txt", "-i", "alice", "--outbox", "alice.outbox")
+    inbox = ("--inbox", "bob.inbox", "--raw", "--to", "got.txt")
+    stored.run("receive", "-i", "bob", *inbox, "-n", "65")
+    got = (stored.folder / "got.txt").read_text()
+    assert sorted(got.splitlines()) == (FIRST + SECOND).splitlines()
+
+
+@since_3_0
+def test_a_sent_document_is_not_sent_again(stored: Deployment) -> None:
+    stored.serve()
+    options = ("--whole", "--outbox", "documents.outbox", "-i", "alice")
+    stored.run("send", "frank", "first.txt", "second.txt", *options)
+    shown = stored.run("receive", "-i", "frank", "--json", "-n", "2")
+    assert [json.loads(line)["payload"] for line in shown.splitlines()] == [FIRST, SECOND]
+
+
+@since_3_0
+@pytest.mark.needs("v1")
+def test_signed_lines_open_and_the_sender_continues_at_its_position(stored: Deployment) -> None:
+    sender, receiver = (
+        stored.folder / "signed/identities" / name / "config.json"
+        for name in ("sender_1", "receiver_1")
+    )
+    for file in (sender, receiver):
+        file.write_text(json.dumps(json.loads(file.read_text()) | {"server_port": stored.port}))
+    with (stored.folder / "signed/lines.txt").open("a") as lines:
+        lines.write(SECOND)
+    stored.serve("signed")
+    stored.run("sender", "--config", str(sender), "signed/lines.txt", broker=False)
+    stored.run("receiver", "--config", str(receiver), "--count", "65", broker=False)
+    output = (receiver.parent / "data/received_messages.jsonl").read_text()
+    received = [json.loads(line) for line in output.splitlines()]
+    assert [each["message"] for each in received] == (FIRST + SECOND).splitlines()
+    assert {each["sender"] for each in received} == {"sender_1"}
 
 
 _OPEN_AMQP = """
