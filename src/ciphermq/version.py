@@ -13,7 +13,7 @@ metadata, because an editable installation keeps the metadata from when it was i
 SOFTWARE: Final = f"ciphermq/{__version__}"
 """The name that clients and brokers send in HELLO."""
 
-OLDEST_PEER: Final = (2, 2)
+OLDEST_PEER: Final = (3, 0)
 """The oldest release whose clients and brokers work with this one."""
 
 

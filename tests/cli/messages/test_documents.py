@@ -227,8 +227,10 @@ def test_a_lost_secret_is_an_error_until_nothing_needs_it(capsys) -> None:
 
 @pytest.mark.parametrize("release", [RELEASE_2_2, RELEASES[-1]], ids=["2.2.0", "previous"])
 def test_documents_that_a_release_has_sent_are_not_sent_again(
-    release: str, tmp_path_factory: pytest.TempPathFactory
+    release: str, tmp_path_factory: pytest.TempPathFactory, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    # 2.2.0 fills its Outbox through today's broker, which would normally refuse it.
+    monkeypatch.setattr("ciphermq.version.OLDEST_PEER", (2, 2))
     source = source_of(release, tmp_path_factory)
     contents = {"DOE_JANE": SMALL, "moved": LARGE[:200_000], "reused": b"old"}
     for name, content in contents.items():

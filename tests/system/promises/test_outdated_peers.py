@@ -15,7 +15,7 @@ from ciphermq.server.sessions import session
 from ciphermq.testing.processes import CommandProcess, free_port
 from support.queues.broker import running_broker
 from support.queues.deployment import Deployment, make_deployment
-from support.released import RELEASE_2_1, environment, source_of
+from support.released import RELEASE_2_2, environment, source_of
 
 TIMEOUT = 60
 
@@ -33,21 +33,21 @@ async def test_only_outdated_releases_of_ciphermq_are_refused(
 ) -> None:
     bob = deployment.load("bob")
     async with running_broker(deployment) as broker:
-        for version in ("2.0.0.dev0", "2.0.0b7", "2.1.9"):
+        for version in ("2.0.0.dev0", "2.0.0b7", "2.2.0", "2.10.0"):
             monkeypatch.setattr(side, "SOFTWARE", f"ciphermq/{version}")
             with pytest.raises(error, match=f"{version[:3]}.*upgrade"):
                 await connect(broker.url, identity=bob, wait=TIMEOUT)
-        for software in ("ciphermq/2.2.0", "ciphermq/2.10.0", "ciphermq-go/0.1", "ciphermq/", ""):
+        for software in ("ciphermq/3.0.0", "ciphermq/10.0.0", "ciphermq-go/0.1", "ciphermq/", ""):
             monkeypatch.setattr(side, "SOFTWARE", software)
             async with connect(broker.url, identity=bob) as client:
                 await client.register_key()
 
 
 @pytest.mark.extended
-async def test_a_client_of_2_1_exits_with_the_advice(
+async def test_a_client_of_2_2_exits_with_the_advice(
     deployment: Deployment, tmp_path_factory: pytest.TempPathFactory
 ) -> None:
-    old = environment(source_of(RELEASE_2_1, tmp_path_factory))
+    old = environment(source_of(RELEASE_2_2, tmp_path_factory))
     async with running_broker(deployment) as broker:
         process = await asyncio.create_subprocess_exec(
             *(sys.executable, "-m", "ciphermq", "receive", "--wait", "1", "--url", broker.url),
@@ -61,12 +61,12 @@ async def test_a_client_of_2_1_exits_with_the_advice(
 
 
 @pytest.mark.extended
-async def test_a_broker_of_2_1_is_refused_unless_another_server_is_current(
+async def test_a_broker_of_2_2_is_refused_unless_another_server_is_current(
     deployment: Deployment, tmp_path: Path, tmp_path_factory: pytest.TempPathFactory
 ) -> None:
     port, bob = free_port(), deployment.load("bob")
     settings = {
-        "PYTHONPATH": str(source_of(RELEASE_2_1, tmp_path_factory)),
+        "PYTHONPATH": str(source_of(RELEASE_2_2, tmp_path_factory)),
         "CIPHERMQ_SERVER__ADDRESS": f"127.0.0.1:{port}",
         "CIPHERMQ_HTTP__ADDRESS": "",
         "CIPHERMQ_STORAGE__DIRECTORY": str(tmp_path / "old"),
