@@ -135,7 +135,7 @@ async def _ca(given: _Given) -> None:
     with tempfile.TemporaryDirectory() as folder, mock.patch("os.fsync"):
         ca = _authority(Path(folder), given.other if given.flags & _ENROLMENT else _ENROLLED)
         crl = ca.revocation_list()
-        hello = frames.Hello(takes_crls={crl.issuer_id: 1}, takes_renewals=True)
+        hello = frames.Hello(takes_crls={crl.issuer_id: 1})
         connection = SimpleNamespace(hello=hello, request=request)
         await renewal_agent._serve(ca, connection, renewal_agent.RenewalRun(crl))
     for answer in published:

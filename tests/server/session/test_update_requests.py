@@ -15,7 +15,6 @@ from support.queues.server_rig import Rig, batch
 
 async def test_an_inbox_gets_a_limit_and_loses_it(rig: Rig) -> None:
     alice, bob = await rig.client("alice"), await rig.registered("bob")
-    assert bob.link.hello.takes_updates
     with pytest.raises(AccessRefused):
         await alice.ask(Update, queue="bob", properties={"max_messages": 1})
     await bob.ask(Update, queue="bob", properties={"max_messages": 1})

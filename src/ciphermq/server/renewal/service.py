@@ -149,7 +149,6 @@ class RenewalSession:
             crl_number=min(context.keys.crl_number, LARGEST_NUMBER),
             client=self._client,
             takes_crls=context.crls.numbers() if context.crls else {},
-            takes_renewals=True,
         )
 
     async def _answer(self, frame: Request) -> None:
