@@ -12,10 +12,9 @@ from pathlib import Path
 import pytest
 
 from proxy.helpers.running import children, command, route, said
-from support.rabbit.amqp import Broker, Closed, connect
+from support.rabbit.amqp import Broker, connect
 from support.rabbit.proxy import Proxy
-from support.rabbit.sealed_amqp import Company
-from support.released import RELEASE_2_0, RELEASE_2_2, RELEASES, TODAY, source_of
+from support.released import RELEASE_2_0, RELEASE_2_2, TODAY, source_of
 from support.waiting import until_async
 
 pytestmark = pytest.mark.extended
@@ -34,11 +33,8 @@ class Installation:
 
 
 @pytest.fixture
-def installation(
-    request: pytest.FixtureRequest, tmp_path: Path, tmp_path_factory: pytest.TempPathFactory
-) -> Installation:
-    release = getattr(request, "param", RELEASES[-1])
-    return Installation(tmp_path / "installed", source_of(release, tmp_path_factory))
+def installation(previous_release: Path, tmp_path: Path) -> Installation:
+    return Installation(tmp_path / "installed", previous_release)
 
 
 @pytest.fixture
@@ -93,62 +89,22 @@ async def test_a_worker_that_dies_is_replaced_by_one_of_today(
         await client.close()
 
 
-@pytest.mark.parametrize("installation", [RELEASE_2_2], indirect=True)
-@pytest.mark.parametrize("is_strict", [True, False])
-async def test_a_proxy_that_relies_on_former_defaults_goes_on_until_the_operator_has_chosen(
-    proxy: Proxy, installation: Installation, tmp_path: Path, is_strict: bool
-) -> None:
-    company = Company(tmp_path / "company")
-    identity = str(company.deployment.identity("billing"))
-    rule = ("SEAL", "CONSUME", "sealed", "orders", "orders", "shop")
-    steps = ("VERIFY_MODE", "SEAL STRICT ON", "REQUIRED")
-    async with Broker() as broker:
-        port = await asyncio.to_thread(route, proxy, broker)
-        await command(proxy, "TIMEOUT", "SET", "drain", "0.5")
-        await command(proxy, "BACKEND", "ADD", "secure", "dc", "127.0.0.1", str(broker.port), "TLS")
-        await command(proxy, "SEAL", "IDENTITY", identity, str(company.keys))
-        await command(proxy, *rule)
-        await command(proxy, "CONFIG", "SAVE")
-        installation.upgrade()
-        assert "did not replace" in await said(proxy.socket, "RESTART")
-        await until_async(lambda: all(step in proxy.output for step in steps))
-        assert await (await connect(port)).echoed()
-
-        await command(proxy, "TLS", "EGRESS", "VERIFY_MODE", "PEER")
-        if is_strict:
-            await command(proxy, "SEAL", "STRICT", "ON")
-            await command(proxy, *rule, "REQUIRED")
-        else:
-            file = proxy.directory / "control.toml"
-            text = file.read_text().replace("[sealing]\n", "[sealing]\nstrict = false\n")
-            file.write_text(text.replace('queue = "orders"', 'queue = "orders"\nrequired = false'))
-        assert await command(proxy, "RESTART") == ""
-        assert ("OPTIONAL" in await command(proxy, "SEAL", "PRINT")) != is_strict
-        if is_strict:
-            with pytest.raises(Closed):
-                await connect(port)
-        else:
-            assert await (await connect(port)).echoed()
-
-        # Between two proxies of this release, unset settings need no choice.
-        await command(proxy, "TLS", "EGRESS", "RESET")
-        assert await command(proxy, "RESTART") == ""
-
-
+@pytest.mark.parametrize("release", [RELEASE_2_0, RELEASE_2_2], ids=["2.0.0", "2.2.0"])
 async def test_a_proxy_that_is_too_old_is_told_to_upgrade_and_goes_on(
-    tmp_path: Path, tmp_path_factory: pytest.TempPathFactory
+    release: str, tmp_path: Path, tmp_path_factory: pytest.TempPathFactory
 ) -> None:
-    installation = Installation(tmp_path / "installed", source_of(RELEASE_2_0, tmp_path_factory))
+    installation = Installation(tmp_path / "installed", source_of(release, tmp_path_factory))
     async with Broker() as broker:
         with Proxy(workers=2, code=installation.path) as proxy:
             port = await asyncio.to_thread(route, proxy, broker)
             installation.upgrade()
             assert "did not replace" in await said(proxy.socket, "RESTART")
-            await until_async(lambda: "2.2.0" in proxy.output)
+            await until_async(lambda: "3.0.0" in proxy.output)
             assert await (await connect(port)).echoed()
 
-            os.kill(children(proxy.process.pid)[0], signal.SIGKILL)
-            await until_async(lambda: "too old for the workers" in proxy.output)
+            if release == RELEASE_2_0:
+                os.kill(children(proxy.process.pid)[0], signal.SIGKILL)
+                await until_async(lambda: "too old for the workers" in proxy.output)
 
 
 _PACKAGE = '''

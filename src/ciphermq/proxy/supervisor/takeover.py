@@ -30,23 +30,22 @@ from typing import Any, Final
 from ciphermq._common.telemetry import get_logger
 from ciphermq.errors import ChannelLost, HandoverFailed, ProxyError
 from ciphermq.proxy import limits
-from ciphermq.proxy.changes import UpdateBackend
 from ciphermq.proxy.ipc import MessagePipe, WithDescriptors, close_all
 from ciphermq.proxy.messages import (
-    Apply,
     HandoverState,
     Steering,
     Taken,
     TakeOver,
     ToPredecessor,
 )
-from ciphermq.proxy.model import Backend
 
 VERSION: Final = 2
 """The version of the handover protocol. A new process with another version is refused."""
 
 _TOO_EARLY: Final = "No new process is replacing this proxy yet."
-"""The refusal of a change before `Taken`. `OldProcess.check_release` relies on its wording."""
+"""The refusal of a change before `Taken`. At a downgrade, a new process of 3.0.0 sends such a
+change to test our release, and relies on this wording.
+"""
 _CREDENTIALS: Final = struct.Struct("3i")
 
 _log = get_logger("proxy.handover")
@@ -178,9 +177,15 @@ class Takeover:
             ) from error
 
         old_process = OldProcess(sock)
-        await old_process.check_release()
         state, descriptors = await old_process.hand_over(TakeOver(VERSION))
-        return cls(old_process, state, descriptors)
+        takeover = cls(old_process, state, descriptors)
+        if not state.has_strict_defaults:
+            takeover.abandon()
+            raise HandoverFailed(
+                "The running proxy is too old to hand over to this release: upgrade it to 3.0.0 "
+                "first, or stop it and start the new one without --take-over."
+            )
+        return takeover
 
     async def finish(self) -> OldProcess:
         """Tell the old process that this one is serving. On return, the old one has stopped
@@ -209,26 +214,6 @@ class OldProcess:
         """Use `sock`, which is connected to the old process's handover socket."""
         self._ended = asyncio.Event()
         self._pipe = MessagePipe(sock, ToPredecessor, _ignore, self._ended.set)
-
-    async def check_release(self) -> None:
-        """Raise `HandoverFailed` if the old process can't apply all kinds of change.
-
-        A proxy doesn't state its release. So we send the newest kind of change too early, and the
-        refusal shows whether the old process has understood it.
-        """
-        backend = Backend(name="", datacenter="", host="", port=1)
-        try:
-            async with asyncio.timeout(PROXY_HANDOVER_TIMEOUT):
-                await self._pipe.ask(Apply(UpdateBackend(backend, backend)))
-        except TimeoutError, ChannelLost:
-            pass  # the next step fails in the same way, and reports it
-        except ProxyError as error:
-            if str(error) != _TOO_EARLY:
-                self.close()
-                raise HandoverFailed(
-                    "The running proxy is too old to hand over to this release: upgrade it to "
-                    "2.2.0 first, or stop it and start the new one without --take-over."
-                ) from error
 
     async def hand_over(self, question: TakeOver | Taken) -> Any:
         """Send one step of the handover, and return the old process's answer. Raises
