@@ -53,7 +53,7 @@ from ciphermq.cluster.engine.publishing.delays import DelayedBatches
 from ciphermq.cluster.engine.publishing.ingress import ClientIngress
 from ciphermq.cluster.engine.publishing.publisher import ConfirmedPublisher
 from ciphermq.cluster.engine.reading.lost_consumers import LostConsumers
-from ciphermq.cluster.engine.reading.pausing import PAUSE, QueuePausing
+from ciphermq.cluster.engine.reading.pausing import QueuePausing
 from ciphermq.cluster.engine.reading.reader import QueueReaders
 from ciphermq.cluster.engine.reading.reader_manager import OWN_READERS, ReaderManager
 from ciphermq.cluster.engine.reading.set_aside import SetAsideQueue
@@ -199,7 +199,6 @@ class RabbitEngine:
         self._tasks.start(restarting(self._held_ages.share, self._notices.send))
         self._tasks.start(restarting(self._sharing.watch))
         self._tasks.start(restarting(self._pausing.watch))
-        self._tasks.start(restarting(self._roll_call.report_old_servers, PAUSE))
         self._tasks.start(restarting(self._silent.watch))
         self._tasks.start(restarting(self._node_check.watch))
         self._tasks.start(restarting(lost_consumers.watch))
