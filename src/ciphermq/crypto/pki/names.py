@@ -60,10 +60,7 @@ the number of days for which an expired certificate can still be renewed.
 RENEWAL_AGENT_USAGE: Final = x509.ObjectIdentifier(f"{SIGNING_USAGE.dotted_string}.4")
 """The extended key usage that lets ``ciphermq ca renew`` collect renewal requests from a broker."""
 
-EARLY_RENEWAL: Final = x509.ObjectIdentifier(f"{SIGNING_USAGE.dotted_string}.5")
-"""A CRL extension that says that the CA accepts a client's renewal request before the last third of
-the certificate's lifetime. Its value is NULL. Clients of 2.2.0 ask early only if they see it.
-"""
+# The number 5 is taken: the CRLs of older CAs have it as an extension, which is ignored.
 
 URI_SCHEME: Final = "ciphermq:"
 

@@ -168,8 +168,7 @@ def revocation_list(
     put the CRL's number into each batch that they send.
 
     If `grace_days` is not None, the CRL announces that the CA renews certificates on request, until
-    that many days after their expiry. The CRL then also announces that clients may ask before the
-    last third of a certificate's lifetime.
+    that many days after their expiry.
     """
     end_ms = now_ms + CRL_LIFETIME * 1000 if end_ms is None else end_ms
     begin = dates.from_ms(now_ms) - _SKEW
@@ -193,8 +192,6 @@ def revocation_list(
         digits = grace_days.to_bytes(grace_days.bit_length() // 8 + 1)
         grace = x509.UnrecognizedExtension(names.SELF_RENEWAL, bytes([2, len(digits)]) + digits)
         builder = builder.add_extension(grace, critical=False)
-        early = x509.UnrecognizedExtension(names.EARLY_RENEWAL, b"\x05\x00")
-        builder = builder.add_extension(early, critical=False)
     for entry in revoked:
         builder = builder.add_revoked_certificate(entry)
     return builder.sign(issuer.key, _HASH)
