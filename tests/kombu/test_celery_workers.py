@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 from celery import Celery
-from celery_apps import Application, application
+from celery_apps import TASKS, Application, application
 from kombu.exceptions import ChannelError
 from kombu_connections import Connect, wait_until
 
@@ -18,6 +18,12 @@ from support.user.systemd import verified
 from support.waiting import TIMEOUT
 
 pytestmark = pytest.mark.extended
+
+WAITS_FOR_ONE_NEIGHBOUR = f"""
+inspect = app.control.inspect
+app.control.inspect = lambda **options: inspect(**options | dict(timeout={TIMEOUT}, limit=1))
+"""
+"""A starting worker waits only a second for the others, which is too short on a busy machine."""
 
 
 @pytest.fixture
@@ -98,14 +104,8 @@ def test_a_revoked_task_does_not_run_after_a_rolling_deployment(
     # No worker has this task, as with one whose countdown has not ended.
     task = app.send_task("tasks.note", ["charged"], queue="later")
     assert app.control.revoke(task.id, reply=True, timeout=TIMEOUT, limit=1)
-    new = shop.worker("new", "-P", "solo")
-    # A starting worker waits a second for the others, which is too short on a busy machine.
-    for _ in range(5):
-        if "all alone" not in shop.log("new"):
-            break
-        new.kill()
-        new.wait()
-        new = shop.worker("new", "-P", "solo")
+    (shop.directory / "tasks.py").write_text(TASKS + WAITS_FOR_ONE_NEIGHBOUR)
+    shop.worker("new", "-P", "solo")
     old.kill()
     app.control.add_consumer("later")
     wait_until(
