@@ -251,7 +251,7 @@ async def test_an_ack_that_nobody_confirms_is_sent_again(
     server.push(message("one", "m-1"))
     run = Run(deployment, server, tmp_path)
     async with run.running():
-        await run.until(lambda: run.count("ack_failed") == 1)
+        await run.until(lambda: run.count("ack_failed") == 1 and len(server.acks) >= 3)
         assert server.acks == ["m-1"] * 3
         # It comes again, and so does its ack. The second attempt is answered.
         monkeypatch.setattr(module, "ACK_TIMEOUT", 2)
@@ -386,7 +386,7 @@ async def test_ids_that_no_ack_could_carry_are_refused(
         await run.until(lambda: run.count("subscribed") == 1)
         for consumer in server._consumers[QUEUE]:
             consumer.write(b"Message:  {}\nMessage: \x07 {}\nsomething else\n")
-        await run.until(lambda: run.count("refused") == 2)
+        await run.until(lambda: run.count("refused") == 2 and run.count("unexpected") > 0)
         assert run.count("unexpected") == 1
 
 

@@ -489,15 +489,17 @@ def test_a_pipes_lines_go_in_bulk(fifo: Path, capsys: Capture) -> None:
 @pytest.mark.posix
 def test_a_refusal_is_reported_before_the_pipe_ends(fifo: Path, capsys: Capture) -> None:
     told = threading.Event()
+    was_told: list[bool] = []
 
     def write(descriptor: int) -> None:
         os.write(descriptor, b"line\n")
-        told.wait(TIMEOUT)
+        was_told.append(told.wait(TIMEOUT))
 
     writer = written_to(fifo, write)
     status, said = run_json(capsys, "send", "carol", fifo, "-i", "alice")
     told.set()
     writer.join()
+    assert was_told == [True]
     assert (status, said["error"]) == (5, "unknown-receiver")
 
 

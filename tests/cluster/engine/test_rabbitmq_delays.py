@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Any
 
 import msgspec
@@ -32,6 +34,15 @@ async def put_due(found: RabbitEngine, request: PublishRequest, due_ms: int) -> 
     await found._publisher.publish(request.sealed, properties, exchange="", key="ciphermq.due")
 
 
+@contextmanager
+def standing_clock(engine: RabbitEngine) -> Iterator[int]:
+    """Stop the engine's time of day, which decides the delay queue that a batch goes to."""
+    now = engine.clock.time_of_day()
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(engine.clock, "time_of_day", lambda: now)
+        yield now
+
+
 async def test_a_batch_is_delayed_though_the_queue_for_that_was_deleted(
     vhost: Vhost, topology: PostgresTopology
 ) -> None:
@@ -39,13 +50,15 @@ async def test_a_batch_is_delayed_though_the_queue_for_that_was_deleted(
         found._declarations.on_missing = lambda _: None  # the batches are to find it gone
         await found.declare_queue(QueueSpec("q"))
         _, consumer = await consume(found)
-        await publish(found, batch(due_ms=now_ms() + 1500))
+        with standing_clock(found) as now:
+            await publish(found, batch(due_ms=now + 1500))
         await until_async(lambda: len(consumer.got) == 1, "a delayed batch")
         vhost.node.api("DELETE", f"queues/{vhost.quoted}/ciphermq.delay.1")
-        second = batch(due_ms=now_ms() + 1900)
-        with pytest.raises(Unavailable, match="delayed"):
-            await found.publish(second)
-        await publish(found, second)
+        with standing_clock(found) as now:
+            second = batch(due_ms=now + 1900)
+            with pytest.raises(Unavailable, match="delayed"):
+                await found.publish(second)
+            await publish(found, second)
         await until_async(lambda: len(consumer.got) == 2, "the one that was sent again")
         vhost.node.api("DELETE", f"queues/{vhost.quoted}/ciphermq.delay.1")
         third = batch()

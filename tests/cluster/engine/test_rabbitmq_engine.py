@@ -26,6 +26,7 @@ from ciphermq.errors import (
 )
 from ciphermq.protocol.topology import Binding, ExchangeSpec, ExchangeType, QueueSpec
 from ciphermq.server.broker.queues import QueueEntry
+from ciphermq.server.engine.clock import BrokerClock
 from ciphermq.server.engine.interface import Delivery
 from cluster.helpers.rabbitmq_kit import options
 from cluster.helpers.servers_kit import running
@@ -577,7 +578,7 @@ async def test_a_connection_that_ends_between_two_frames_is_made_again(
 async def test_the_publisher_fails_over_from_a_node_that_confirms_nothing(
     vhost: Vhost, topology: PostgresTopology, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(publisher, "_FAILOVER_TIMEOUT", 0.2)
+    monkeypatch.setattr(publisher, "_FAILOVER_TIMEOUT", TIMEOUT)
     monkeypatch.setattr(connections.random, "randrange", lambda _: 1)
     async with LossyProxy(vhost.node.port) as proxy:
         nodes = (("127.0.0.1", proxy.port), ("127.0.0.1", vhost.node.port))
@@ -586,6 +587,8 @@ async def test_the_publisher_fails_over_from_a_node_that_confirms_nothing(
             found._writing._next = 0
             await publish(found, batch())
             assert found._writing.node == nodes[0]
+            monkeypatch.setattr(publisher, "_FAILOVER_TIMEOUT", 0.2)
+            found._publisher._failover_timeout = 0.2
             proxy.answers = False
             await publish(found, batch())
 
@@ -594,7 +597,14 @@ async def test_what_waits_long_comes_again_in_its_time(
     vhost: Vhost, topology: PostgresTopology
 ) -> None:
     """RabbitMQ would close a channel whose deliveries wait for half an hour."""
-    async with running(vhost, topology) as found:
+    stands_at: int | None = now_ms()
+
+    def read_clock() -> int:
+        """Stand still at first, so that the delay can't end while the batch is requeued."""
+        return stands_at or now_ms()
+
+    clock = BrokerClock(read_clock, read_clock, read_clock)
+    async with running(vhost, topology, clock=clock) as found:
         await found.declare_queue(QueueSpec("q"))
         _, consumer = await consume(found)
         await publish(found, batch(), batch())
@@ -607,6 +617,7 @@ async def test_what_waits_long_comes_again_in_its_time(
         (after,) = reader.queue.held_back
         assert after is not before
         assert len(consumer.got) == 2
+        stands_at = None
         await until_async(lambda: len(consumer.got) == 3, "its time")
         assert consumer.got[2].batch_id == consumer.got[0].batch_id
         assert consumer.got[2].redeliveries == 1
@@ -617,7 +628,7 @@ async def test_times_may_be_longer_than_those_of_rabbitmq(
     vhost: Vhost, topology: PostgresTopology
 ) -> None:
     year = 365 * 86_400_000
-    async with running(vhost, topology, timeout=5.0) as found:
+    async with running(vhost, topology) as found:
         await found.declare_queue(QueueSpec("q", ttl_ms=year, max_bytes=2**39, max_messages=10**7))
         await publish(found, batch(expires_ms=now_ms() + year))
         assert len(await fetch(found)) == 1
@@ -656,9 +667,13 @@ async def test_a_connection_has_fewer_channels_where_rabbitmq_allows_fewer(
 # --- stopping -----------------------------------------------------------------------------------
 
 
-async def test_the_engine_can_stop_at_any_moment(vhost: Vhost, topology: PostgresTopology) -> None:
+async def test_the_engine_can_stop_at_any_moment(
+    vhost: Vhost, topology: PostgresTopology, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # The engine's own timeouts would end a stop that hangs, and so hide the fault.
+    monkeypatch.setattr("ciphermq.cluster.engine.engine._STOP_TIMEOUT", 3600.0)
     for step in range(12):
-        async with asyncio.timeout(10), running(vhost, topology) as found:
+        async with asyncio.timeout(TIMEOUT), running(vhost, topology, timeout=3600.0) as found:
             await found.declare_queue(QueueSpec("q"))
             if step % 2:
                 await consume(found)

@@ -146,7 +146,7 @@ async def test_an_alarm_and_a_batch_that_is_too_large_are_reported(
         before = node.size_limit()
         node.set_size_limit(50_000)
         try:
-            async with running(vhost, topology, timeout=2.0) as found:
+            async with running(vhost, topology) as found:
                 await found.declare_queue(QueueSpec("q"))
                 large, small = found.publish(batch(size=60_000)), found.publish(batch())
                 with pytest.raises(ResourceLimit, match=r"50000.*max_message_size"):
@@ -163,9 +163,12 @@ async def test_an_alarm_and_a_batch_that_is_too_large_are_reported(
                             lambda: not found._readers.of("q"), "the end of the reader"
                         )
                     first, second = batch(), batch()
-                    for each in first, second:  # RabbitMQ may report the alarm only at a publish
-                        with pytest.raises(Unavailable, match="alarm"):
-                            await found.publish(each)
+                    with pytest.MonkeyPatch.context() as patch:
+                        patch.setattr(found._publisher, "_timeout", 2.0)
+                        # RabbitMQ may report the alarm only at a publish.
+                        for each in first, second:
+                            with pytest.raises(Unavailable, match="alarm"):
+                                await found.publish(each)
                 await publish(found, batch())
                 got = await found.fetch("q", client="r", owner=owner, messages=4)
                 assert second.header.batch_id not in [each.batch_id for each in got]

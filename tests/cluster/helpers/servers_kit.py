@@ -12,6 +12,7 @@ import pytest
 from ciphermq.cluster.catalog.topology import PostgresTopology
 from ciphermq.cluster.engine import RabbitEngine
 from ciphermq.errors import AfterRefusal, Unavailable
+from ciphermq.server.engine.clock import BrokerClock
 from ciphermq.server.engine.interface import PublishRequest
 from cluster.helpers.rabbitmq_kit import options
 from support.rabbit.rabbitmq import Vhost
@@ -20,10 +21,15 @@ from support.waiting import TIMEOUT
 
 @asynccontextmanager
 async def running(
-    vhost: Vhost, topology: PostgresTopology, /, **changes: object
+    vhost: Vhost,
+    topology: PostgresTopology,
+    /,
+    *,
+    clock: BrokerClock | None = None,
+    **changes: object,
 ) -> AsyncIterator[RabbitEngine]:
     """Run an engine; `changes` replace its `ClusterOptions`."""
-    engine = RabbitEngine(options(vhost, **changes), topology)
+    engine = RabbitEngine(options(vhost, **changes), topology, clock=clock)
     await engine.start()
     try:
         yield engine

@@ -6,6 +6,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+from dataclasses import replace
 
 import pytest
 from hypothesis import given, settings
@@ -131,9 +132,11 @@ def test_hostile_clients_and_brokers_disturb_nobody(data: st.DataObject) -> None
     ]
 
     async def run() -> None:
-        async with Rig(timeouts=BRIEF) as rig:
+        async with Rig() as rig:
             good_client, good_broker = await rig.opened()
             (good,) = rig.sessions.values()
+            # A busy machine could miss these timeouts, so only the hostile sessions get them.
+            rig.context = replace(rig.context, timeouts=BRIEF)
             rig.admission.backends = ()
             hostile = await rig.broker()
 
@@ -157,7 +160,8 @@ def test_hostile_clients_and_brokers_disturb_nobody(data: st.DataObject) -> None
             for client, resets in clients:
                 with contextlib.suppress(OSError):
                     client.reset() if resets else client.close()
-            await rig.until(lambda: set(rig.sessions) == {good.id})
+            await rig.until(lambda: len(rig.endings) >= len(lies))
+            assert set(rig.sessions) == {good.id}
             assert UnsentBytes.total == 0
             assert len(rig.endings) == len(lies)
             liar.cancel()

@@ -257,6 +257,7 @@ async def test_no_total_falls_while_a_worker_dies() -> None:
     assert totals == [6, 6, 6, 6]
 
 
+@pytest.mark.usefixtures("virtual_time")
 async def test_readers_share_one_round_of_questions() -> None:
     asked = 0
 
@@ -300,6 +301,7 @@ async def test_a_process_that_cannot_look_at_itself_ends_no_statistics() -> None
 
 
 @pytest.mark.extended
+@pytest.mark.usefixtures("virtual_time")
 async def test_a_scraper_that_stops_reading_is_left(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("ciphermq.http.server.HTTP_TIMEOUT", 0.2)
     tally = StatTotals()

@@ -220,6 +220,7 @@ async def test_while_the_database_hangs_nothing_waits_for_it(
             with pytest.raises(CatalogError, match="3600 s"):
                 await execute(catalog, "SELECT")
     finally:
+        monkeypatch.setattr(postgres_primary, "require_writable", require_writable)
         server.thaw()
     await availability(catalog, 1)
     await catalog.put_key("a", 2, b"later")

@@ -62,6 +62,7 @@ async def test_publishes_wait_in_order_for_what_is_older() -> None:
     assert not found.refused
 
 
+@pytest.mark.usefixtures("virtual_time")
 async def test_a_refused_publish_is_not_overtaken(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(arrivals, "_WAIT_TIMEOUT", 0.01)
     found = Publishes()

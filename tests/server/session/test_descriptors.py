@@ -13,11 +13,16 @@ from pathlib import Path
 import pytest
 
 import ciphermq.sync
-from ciphermq.testing.processes import CommandProcess, free_port
+from ciphermq.testing.processes import CommandProcess, Place, free_port
 from support.queues.deployment import make_deployment
 from support.waiting import TIMEOUT
 
 pytestmark = pytest.mark.extended
+
+
+def with_open_files(soft: int, hard: int) -> Place:
+    """Set a command's limits of open files before it starts, because it reads them only once."""
+    return Place(enter=("prlimit", f"--nofile={soft}:{hard}"))
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="prlimit is Linux's")
@@ -25,10 +30,15 @@ def test_the_journal_goes_on_when_connections_use_up_the_descriptors(tmp_path: P
     deployment = make_deployment(tmp_path, ["alice"], port=free_port())
     words = ("server", "--config", str(deployment.config))
     reserve = {"CIPHERMQ_STORAGE__RESERVE_MB": "1"}
-    server = CommandProcess("server", words, log=tmp_path / "server.out", environment=reserve)
+    server = CommandProcess(
+        "server",
+        words,
+        log=tmp_path / "server.out",
+        environment=reserve,
+        place=with_open_files(100, 300),
+    )
     with contextlib.ExitStack() as stack:
         stack.callback(server.kill)
-        resource.prlimit(server.pid, resource.RLIMIT_NOFILE, (100, 300))
         port = int(server.wait_for(r"ciphermq ready on 127\.0\.0\.1:(\d+)\n")[1])
         assert resource.prlimit(server.pid, resource.RLIMIT_NOFILE) == (300, 300)
         assert re.search(r"\b75 .*server\.max_connections = 10000", server.output)
@@ -57,10 +67,15 @@ def test_silent_peers_at_the_zeromq_port_take_no_clients_descriptors(tmp_path: P
         "CIPHERMQ_SERVER__MAX_CONNECTIONS": "10",
     }
     words = ("server", "--config", str(deployment.config))
-    server = CommandProcess("server", words, log=tmp_path / "server.out", environment=settings)
+    server = CommandProcess(
+        "server",
+        words,
+        log=tmp_path / "server.out",
+        environment=settings,
+        place=with_open_files(100, 1024),
+    )
     with contextlib.ExitStack() as stack:
         stack.callback(server.kill)
-        resource.prlimit(server.pid, resource.RLIMIT_NOFILE, (100, 1024))
         server.wait_for("ciphermq ready on")
         assert resource.prlimit(server.pid, resource.RLIMIT_NOFILE) == (1024, 1024)
         crowd = [

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncIterator, Callable
 from typing import Any
 
 import pytest
 
 from ciphermq.transport.options import LinkOptions
+from support.queues import server_rig
 from support.queues.engines import (
     blue,
     cluster_cleanup,
@@ -17,7 +19,7 @@ from support.queues.engines import (
     rabbitmq,
     rabbitmq_shared,
 )
-from support.queues.server_rig import deployment, pytest_asyncio_loop_factories, rig, start
+from support.queues.server_rig import deployment, rig, start
 from v1.helpers.v1_rig import V1Rig
 
 __all__ = [
@@ -26,13 +28,22 @@ __all__ = [
     "cluster_database",
     "deployment",
     "engine",
-    "pytest_asyncio_loop_factories",
     "pytest_generate_tests",
     "rabbitmq",
     "rabbitmq_shared",
     "rig",
     "start",
 ]
+
+
+def pytest_asyncio_loop_factories(
+    item: pytest.Item,
+) -> dict[str, Callable[[], asyncio.AbstractEventLoop]]:
+    """Choose the server's usual event loop, except for virtual time, which needs asyncio's."""
+    if "virtual_time" in item.fixturenames:
+        return {"asyncio": asyncio.new_event_loop}
+    return server_rig.pytest_asyncio_loop_factories()
+
 
 ONE_X: dict[str, Any] = {
     "one_x": {"enabled": True, "tls_1_2": True},

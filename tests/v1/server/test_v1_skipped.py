@@ -10,7 +10,7 @@ import pytest
 from ciphermq.v1.server import skipped
 from v1.helpers.v1_rig import Peer, V1Rig
 
-pytestmark = pytest.mark.extended
+pytestmark = [pytest.mark.extended, pytest.mark.usefixtures("virtual_time")]
 
 IDS = [f"m-{number}" for number in range(20)]
 
