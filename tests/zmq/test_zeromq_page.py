@@ -27,12 +27,11 @@ from ciphermq.testing.processes import free_port
 from ciphermq.zmq import TlsDealer, TlsReq, TlsRouter, client_context, server_context
 from support.machine.silence import Nat
 from support.user import pages
-from support.waiting import until
+from support.waiting import TIMEOUT, until
 
 pytestmark = pytest.mark.extended
 
 PAGE = pages.DOCS / "extensions/zeromq.md"
-SOON = 60.0
 PASSPHRASES = dict.fromkeys(
     ("CIPHERMQ_PASSPHRASE", "CIPHERMQ_IDENTITY_PASSPHRASE"), "correct horse"
 )
@@ -91,12 +90,12 @@ class Machine:
 
     def _listens(self, port: str) -> bool:
         with contextlib.suppress(OSError):
-            socket.create_connection(("127.0.0.1", int(self.ports[port])), timeout=SOON).close()
+            socket.create_connection(("127.0.0.1", int(self.ports[port])), timeout=TIMEOUT).close()
             return True
         return False
 
     def _wait(self, process: subprocess.Popen[str]) -> str:
-        out, err = process.communicate(timeout=SOON)
+        out, err = process.communicate(timeout=TIMEOUT)
         assert (process.returncode, err) == (0, "")
         return out
 
@@ -108,7 +107,7 @@ class Machine:
         """
         process = self.begin(["-c", self.here(program)])
         try:
-            deadline = time.monotonic() + SOON
+            deadline = time.monotonic() + TIMEOUT
             while not self._listens(port) and process.poll() is None:
                 assert time.monotonic() < deadline
                 time.sleep(0.05)
@@ -142,7 +141,7 @@ def misbehave(machine: Machine) -> None:
     req.send(b"balance")
     req._machine.waiting.put([b"balance"])
     with contextlib.suppress(ConnectionLost):
-        req.recv(timeout=SOON)
+        req.recv(timeout=TIMEOUT)
     req.close(0)
 
 
@@ -194,7 +193,7 @@ def test_the_pages_device_leaves_a_dead_connection(tmp_path: Path) -> None:
             with context.socket(zmq.DEALER) as client:
                 client.connect(f"tcp://127.0.0.1:{machine.ports[port]}")
                 client.send(b"hello")
-                assert service.poll(int(SOON * 1000))
+                assert service.poll(int(TIMEOUT * 1000))
             before = nat.connections
             nat.restart()
             until(lambda: nat.connections > before)
@@ -217,11 +216,11 @@ def test_the_pages_renewal_disconnects_a_revoked_client(machine: Machine, tmp_pa
         dealer = TlsDealer(bob, server_name="localhost")
         dealer.connect(f"tcp://127.0.0.1:{port}")
         dealer.send(b"balance")
-        peer, _ = router.recv(timeout=SOON)
+        peer, _ = router.recv(timeout=TIMEOUT)
         own.commands("Renew and revoke without a restart")
         until(lambda: not peer.alive)
         with pytest.raises(ConnectionLost):
-            dealer.recv(timeout=SOON)
+            dealer.recv(timeout=TIMEOUT)
         dealer.close(0)
 
 

@@ -25,9 +25,7 @@ from ciphermq.zmq.protocol.blocks import ALPN
 from ciphermq.zmq.protocol.dealer import ZMQ_IDLE
 from ciphermq.zmq.sockets import socket_io
 from support.security.certificates import Certificates
-from support.waiting import until_async
-
-SOON = 30.0
+from support.waiting import TIMEOUT, scaled, until_async
 
 
 def server(certificates: Certificates) -> ssl.SSLContext:
@@ -48,7 +46,7 @@ def context() -> Iterator[zmq.Context[Any]]:
 @pytest.fixture
 def long_linger(monkeypatch: pytest.MonkeyPatch) -> None:
     """The end of an ``async with`` waits as long as it must, however slow this machine is."""
-    monkeypatch.setattr(limits, "LINGER", SOON)
+    monkeypatch.setattr(limits, "LINGER", TIMEOUT)
 
 
 def listening(router: looped.TlsRouter) -> str:
@@ -98,7 +96,7 @@ async def test_a_peer_with_unread_messages_does_not_time_out(
     ended: list[str] = []
     tls = client(certificates)
     async with (
-        asyncio.timeout(2 * SOON),
+        asyncio.timeout(TIMEOUT),
         looped.TlsRouter(
             server(certificates), context=context, on_end=lambda _, why: ended.append(str(why))
         ) as router,
@@ -142,7 +140,7 @@ async def test_a_terminated_context_ends_waiting_calls(
     thread = threading.Thread(target=getattr(context, how), daemon=True)
     thread.start()
     try:
-        async with asyncio.timeout(SOON):
+        async with asyncio.timeout(TIMEOUT):
             for each in waiting:
                 with pytest.raises(zmq.ZMQError):
                     await each
@@ -178,7 +176,7 @@ async def test_exit_raises_for_a_terminated_context(
 async def test_exit_raises_an_unreported_error(
     certificates: Certificates, long_linger: None
 ) -> None:
-    async with asyncio.timeout(SOON), looped.TlsRouter(server(certificates)) as router:
+    async with asyncio.timeout(TIMEOUT), looped.TlsRouter(server(certificates)) as router:
         address = listening(router)
         with pytest.raises(TlsFailed, match="another name"):
             async with looped.TlsDealer(client(certificates), server_name="elsewhere") as dealer:
@@ -188,7 +186,7 @@ async def test_exit_raises_an_unreported_error(
 
 
 async def test_the_end_of_a_with_raises_nothing_twice(certificates: Certificates) -> None:
-    async with asyncio.timeout(SOON), looped.TlsRouter(server(certificates)) as router:
+    async with asyncio.timeout(TIMEOUT), looped.TlsRouter(server(certificates)) as router:
         address = listening(router)
 
         async def lose(dealer: looped.TlsDealer) -> None:
@@ -219,7 +217,8 @@ async def test_the_end_of_a_with_raises_nothing_twice(certificates: Certificates
 async def test_close_ends_the_drain_at_exit(
     certificates: Certificates, context: zmq.Context[Any], long_linger: None
 ) -> None:
-    async with asyncio.timeout(SOON / 2):
+    # The drain must end because of the close, and not because a handshake has timed out.
+    async with asyncio.timeout(scaled(15)):
         async with looped.TlsDealer(
             client(certificates), server_name="localhost", context=context
         ) as dealer:
@@ -279,7 +278,7 @@ def test_without_a_loop_no_socket_is_made(
 
 async def test_a_req_whose_answer_was_lost_asks_again(certificates: Certificates) -> None:
     async with (
-        asyncio.timeout(SOON),
+        asyncio.timeout(TIMEOUT),
         looped.TlsRouter(server(certificates)) as router,
         looped.TlsReq(client(certificates), server_name="localhost") as alice,
     ):

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from zmq_kit import SOON, client, nobody, server
+from zmq_kit import client, nobody, server
 
 import zmq
 from ciphermq._common import limits
@@ -21,7 +21,7 @@ from ciphermq.zmq import Timeouts, TlsDealer, TlsReq, TlsRouter, client_context
 from ciphermq.zmq.protocol import limits as zmq_limits
 from ciphermq.zmq.protocol.session import ZMQ_WINDOW
 from support.security.certificates import Certificates
-from support.waiting import until
+from support.waiting import TIMEOUT, scaled, until
 
 pytestmark = pytest.mark.extended
 
@@ -74,7 +74,7 @@ class Caller:
         return self._thread.is_alive()
 
     def join(self) -> None:
-        self._thread.join(SOON)
+        self._thread.join(TIMEOUT)
         assert not self.busy, "it still waits"
 
 
@@ -86,7 +86,7 @@ def test_what_waited_when_a_session_ended_goes_in_the_next(router, dealer, more:
     """The waiting messages are sent whether or not further messages follow."""
     alice = dealer(bound(router))
     alice.send(b"hello")
-    peer, _ = router.recv(timeout=SOON)
+    peer, _ = router.recv(timeout=TIMEOUT)
     # A router with no unread message may acknowledge the start of a large one. The window would
     # then reopen, and the waiting messages would go into the old session. So leave one unread.
     alice.send(b"unread")
@@ -111,7 +111,7 @@ def test_what_waited_when_a_session_ended_goes_in_the_next(router, dealer, more:
         time.sleep(0.005)
     found: list[bytes] = []
     while len(found) < waited + more:
-        whose, message = router.recv(timeout=SOON)
+        whose, message = router.recv(timeout=TIMEOUT)
         if whose is not peer:
             found.append(message)
     assert found[waited:] == sent
@@ -120,8 +120,8 @@ def test_what_waited_when_a_session_ended_goes_in_the_next(router, dealer, more:
 def test_a_pure_sender_learns_that_its_session_has_ended(router, dealer) -> None:
     alice = dealer(bound(router))
     alice.send(b"hello")
-    router.end(router.recv(timeout=SOON)[0])
-    deadline = time.monotonic() + SOON
+    router.end(router.recv(timeout=TIMEOUT)[0])
+    deadline = time.monotonic() + TIMEOUT
     with pytest.raises(ConnectionLost, match="ended"):
         while time.monotonic() < deadline:
             alice.send(b"again")  # far fewer than a window
@@ -133,7 +133,7 @@ def test_a_pure_sender_retries_a_lost_handshake(
     certificates: Certificates, dealer, size: int
 ) -> None:
     with zmq.Context.instance().socket(zmq.ROUTER) as silent:
-        silent.linger, silent.rcvtimeo = 0, int(SOON * 1000)
+        silent.linger, silent.rcvtimeo = 0, int(TIMEOUT * 1000)
         port = free_port()
         silent.bind(f"tcp://127.0.0.1:{port}")
         alice = dealer(f"tcp://127.0.0.1:{port}", times=Timeouts(handshake=0.3))
@@ -148,7 +148,7 @@ def test_a_pure_sender_retries_a_lost_handshake(
             return False
 
         until(binds, "the port is taken")
-        assert router.recv(timeout=SOON)[1] == bytes(size)
+        assert router.recv(timeout=TIMEOUT)[1] == bytes(size)
 
 
 def test_a_req_that_has_nothing_to_ask_begins_no_session(dealer) -> None:
@@ -156,7 +156,7 @@ def test_a_req_that_has_nothing_to_ask_begins_no_session(dealer) -> None:
     req = dealer(nobody(), kind=TlsReq, times=Timeouts(handshake=0.2))
     req.send(b"question")
     with pytest.raises(WaitTimeout, match="handshake"):
-        req.recv(timeout=SOON)
+        req.recv(timeout=TIMEOUT)
     begun = req.sessions
     time.sleep(2 * limits.RECONNECT_BACKOFF_INITIAL + 4 * zmq_limits.ZMQ_TICK)
     assert req.sessions == begun
@@ -170,7 +170,7 @@ def test_a_busy_server_accepts_new_sessions(router, dealer, unread: int) -> None
     address = bound(router)
     alice = dealer(address)
     alice.send(b"job")
-    assert router.recv(timeout=SOON)[1] == b"job"
+    assert router.recv(timeout=TIMEOUT)[1] == b"job"
     for number in range(unread):
         alice.send(b"%d" % number)
     alice.flush()
@@ -178,7 +178,7 @@ def test_a_busy_server_accepts_new_sessions(router, dealer, unread: int) -> None
     bob.send(b"hello")
     until(lambda: "bob" in [peer.client for peer in router.peers], "nobody lets bob in")
     # What came meanwhile is received as it came.
-    found = [router.recv(timeout=SOON) for _ in range(unread + 1)]
+    found = [router.recv(timeout=TIMEOUT) for _ in range(unread + 1)]
     assert [message for peer, message in found if peer.client == "alice"] == [
         b"%d" % number for number in range(unread)
     ]
@@ -186,13 +186,13 @@ def test_a_busy_server_accepts_new_sessions(router, dealer, unread: int) -> None
 
 
 def test_a_busy_server_answers_keepalives(router, dealer) -> None:
-    alice = dealer(bound(router), times=Timeouts(keepalive=0.6))
+    alice = dealer(bound(router), times=Timeouts(keepalive=scaled(0.6)))
     alice.send(b"job")
-    peer, _ = router.recv(timeout=SOON)
+    peer, _ = router.recv(timeout=TIMEOUT)
     with pytest.raises(WaitTimeout):  # and not that the server has been silent
-        alice.recv(timeout=4.0)
+        alice.recv(timeout=scaled(4.0))
     router.send(peer, b"done")
-    assert alice.recv(timeout=SOON) == b"done"
+    assert alice.recv(timeout=TIMEOUT) == b"done"
     assert alice.sessions == 1
 
 
@@ -203,7 +203,7 @@ def test_an_overloaded_server_starves_no_client(router, dealer, monkeypatch) -> 
     address = bound(router)
     alice, bob = dealer(address), dealer(address, "bob")
     bob.send(b"x")
-    router.recv(timeout=SOON)
+    router.recv(timeout=TIMEOUT)
     count = 3 * ZMQ_WINDOW // limits.MIB
     sending = Caller(lambda: [alice.send(bytes(limits.MIB)) for _ in range(count)])
     left = count
@@ -212,7 +212,7 @@ def test_an_overloaded_server_starves_no_client(router, dealer, monkeypatch) -> 
         bob.flush()
         until(lambda: router._machine.inbox, "nothing is taken in")
         while True:  # receive only the messages that were already read
-            peer, _ = router.recv(timeout=SOON)
+            peer, _ = router.recv(timeout=TIMEOUT)
             left -= peer.client == "alice"
             if not router._inbox:
                 break
@@ -222,14 +222,14 @@ def test_an_overloaded_server_starves_no_client(router, dealer, monkeypatch) -> 
 
 def test_a_busy_servers_read_ahead_is_bounded(router, dealer, monkeypatch) -> None:
     monkeypatch.setattr(zmq_limits, "ZMQ_INBOX", 10)
-    alice = dealer(bound(router), times=Timeouts(keepalive=0.2))
+    alice = dealer(bound(router))
     alice.send(b"job")
-    router.recv(timeout=SOON)
+    router.recv(timeout=TIMEOUT)
     for number in range(40):
         alice.send(b"%d" % number)
         alice.flush()
     until(lambda: len(router._machine.inbox) == 10, "nothing is taken in")
-    assert [router.recv(timeout=SOON)[1] for _ in range(40)] == [b"%d" % n for n in range(40)]
+    assert [router.recv(timeout=TIMEOUT)[1] for _ in range(40)] == [b"%d" % n for n in range(40)]
 
 
 # --- closing --------------------------------------------------------------------------------------
@@ -240,7 +240,7 @@ def test_exit_raises_an_unreported_error(
 ) -> None:
     other = Certificates(tmp_path)
     tls = client_context(authority=other.authority.path / "ca.crt")
-    serving = Caller(lambda: router.recv(timeout=SOON))
+    serving = Caller(lambda: router.recv(timeout=TIMEOUT))
     with (
         pytest.raises(TlsFailed, match="not issued"),
         TlsDealer(tls, server_name="localhost") as alice,
@@ -260,7 +260,7 @@ def test_the_end_of_a_with_hides_no_other_error(certificates: Certificates, rout
     ):
         alice.connect(address)
         alice.send(b"important")
-        serving = Caller(lambda: router.recv(timeout=SOON))
+        serving = Caller(lambda: router.recv(timeout=TIMEOUT))
         until(lambda: alice._machine.error, "the handshake does not fail")
         raise ZeroDivisionError
     router.close()
@@ -278,11 +278,11 @@ def test_a_close_logs_what_was_not_sent(dealer, caplog) -> None:
 def test_a_close_in_order_logs_nothing(router, dealer, caplog) -> None:
     alice = dealer(bound(router))
     alice.send(b"x")
-    peer, _ = router.recv(timeout=SOON)
+    peer, _ = router.recv(timeout=TIMEOUT)
     router.send(peer, b"y")
     router.flush()
-    alice.close()
-    router.close()
+    alice.close(TIMEOUT)
+    router.close(TIMEOUT)
     assert "messages=" not in caplog.text
 
 
@@ -317,11 +317,11 @@ def test_a_close_ends_a_send_that_waits(dealer, monkeypatch) -> None:
 def test_a_send_does_not_wait_until_another_thread_has_received(router, dealer) -> None:
     alice = dealer(bound(router))
     alice.send(b"hello")
-    peer, _ = router.recv(timeout=SOON)
-    waiting = Caller(alice.recv, timeout=2 * SOON)
+    peer, _ = router.recv(timeout=TIMEOUT)
+    waiting = Caller(alice.recv, timeout=2 * TIMEOUT)
     until(lambda: alice._lock.locked(), "it does not wait")
     alice.send(b"meanwhile")
-    assert router.recv(timeout=SOON)[1] == b"meanwhile"
+    assert router.recv(timeout=TIMEOUT)[1] == b"meanwhile"
     assert waiting.busy
     router.send(peer, b"answer")
     router.flush()
@@ -332,11 +332,11 @@ def test_a_send_does_not_wait_until_another_thread_has_received(router, dealer) 
 def test_each_call_on_a_closed_socket_raises(router, dealer) -> None:
     alice = dealer(bound(router))
     alice.send(b"hello")
-    peer, _ = router.recv(timeout=SOON)
+    peer, _ = router.recv(timeout=TIMEOUT)
     for _ in range(2):
         router.send(peer, b"unread")
     router.flush()
-    assert alice.recv(timeout=SOON) == b"unread"
+    assert alice.recv(timeout=TIMEOUT) == b"unread"
     alice.send(b"waits")
     alice.close(timeout=0)
     router.close(timeout=0)
@@ -347,7 +347,7 @@ def test_each_call_on_a_closed_socket_raises(router, dealer) -> None:
     ]
     for sock in (alice, router):
         calls += [
-            lambda sock=sock: sock.recv(timeout=SOON),
+            lambda sock=sock: sock.recv(timeout=TIMEOUT),
             sock.flush,
             lambda sock=sock: sock.bind("tcp://127.0.0.1:*"),
             lambda sock=sock: sock.connect(nobody()),
@@ -379,7 +379,7 @@ def test_a_socket_nobody_closed_is_collected_with_a_warning(
     with pytest.warns(ResourceWarning, match=r"unclosed .*TlsDealer"):
         until(collected, "it is still here")
     if thread is not None:
-        thread.join(SOON)
+        thread.join(TIMEOUT)
         assert not thread.is_alive()
 
 
@@ -393,7 +393,7 @@ def test_a_req_whose_answer_was_lost_asks_again(certificates: Certificates) -> N
 
         def serve() -> None:
             while not asked or asked[-1] != b"three":
-                peer, question = router.recv(timeout=SOON)
+                peer, question = router.recv(timeout=TIMEOUT)
                 asked.append(question)
                 if question != b"two":
                     router.send(peer, b"answer to " + question)
@@ -402,14 +402,14 @@ def test_a_req_whose_answer_was_lost_asks_again(certificates: Certificates) -> N
         serving = threading.Thread(target=serve)
         serving.start()
         alice.send(b"one")
-        assert alice.recv(timeout=SOON) == b"answer to one"
+        assert alice.recv(timeout=TIMEOUT) == b"answer to one"
         alice.send(b"two")
         with pytest.raises(UsageError, match="answer"):
             alice.send(b"three")
         with pytest.raises(WaitTimeout):
             alice.recv(timeout=0.05)
         alice.send(b"three")
-        assert alice.recv(timeout=SOON) == b"answer to three"
+        assert alice.recv(timeout=TIMEOUT) == b"answer to three"
         serving.join()
 
 
@@ -428,8 +428,8 @@ def test_a_graceful_close_by_the_server_raises_nothing(certificates: Certificate
             port = router.socket.bind_to_random_port("tcp://127.0.0.1")
             alice.connect(f"tcp://127.0.0.1:{port}")
             alice.send(b"question")
-            peer, _ = router.recv(timeout=SOON)
+            peer, _ = router.recv(timeout=TIMEOUT)
             router.send(peer, b"answer")
             router.flush()
-            assert alice.recv(timeout=SOON) == b"answer"
+            assert alice.recv(timeout=TIMEOUT) == b"answer"
         until(lambda: alice._machine.error, "the end of the session")

@@ -28,8 +28,8 @@ from ciphermq.zmq.sockets.connection import ZmqTlsConnection
 from ciphermq.zmq.sockets.listener import ZmqListener
 from ciphermq.zmq.sockets.reader import ZmqReader
 from support.security.certificates import Certificates
+from support.waiting import TIMEOUT
 
-SOON = 30.0
 BAD_RECORD = b"\x17\x03\x03\x00\x30" + bytes(48)
 DAMAGED = "damaged"
 TOKEN = b"t" * 16
@@ -63,7 +63,7 @@ class Talker:
         self.lost_of.set_result(error)
 
     async def end(self) -> BaseException | None:
-        async with asyncio.timeout(SOON):
+        async with asyncio.timeout(TIMEOUT):
             return await self.lost_of
 
 
@@ -71,7 +71,7 @@ class Pair:
     """A client's channel and a server's, and what is on its way between them."""
 
     def __init__(
-        self, certificates: Certificates, *, answer: bytes = b"", linger: float = 5.0
+        self, certificates: Certificates, *, answer: bytes = b"", linger: float = TIMEOUT
     ) -> None:
         self.to_server: deque[list[bytes]] = deque()
         self.to_client: deque[list[bytes]] = deque()
@@ -186,6 +186,7 @@ class Broker:
     def __init__(self, certificates: Certificates, **bounds: Any) -> None:
         self.links: list[FrameConnection] = []
         self.lost: list[CipherMQError | None] = []
+        self.clients: list[FrameConnection] = []
         tls = certificates.server()
         self.listener = ZmqListener(
             ("127.0.0.1", 0), lambda: tls, ConnectionAcceptor({"cmq/2": self._session}, **bounds)
@@ -194,6 +195,9 @@ class Broker:
 
     async def close(self) -> None:
         await self.listener.close()
+        for client in self.clients:
+            client.abort()
+            await client.wait_closed()
 
     def _session(self, channel: TlsConnection, client: str) -> None:
         link = FrameConnection(channel)
@@ -218,14 +222,15 @@ async def listen(certificates: Certificates) -> AsyncIterator[Callable[..., Brok
 async def joined(broker: Broker, certificates: Certificates) -> asyncio.Future[Any]:
     """Connect a client, and return a future for the reason why its connection ends."""
     lost = asyncio.get_running_loop().create_future()
-    async with asyncio.timeout(SOON):
-        await dial(
+    async with asyncio.timeout(TIMEOUT):
+        dialled = await dial(
             broker.url,
             certificates.client("alice"),
             hello=Hello(),
             on_frame=lambda _: None,
             on_lost=lost.set_result,
         )
+    broker.clients.append(dialled)
     return lost
 
 
@@ -237,7 +242,7 @@ async def test_a_full_server_refuses_with_the_reason(
     with pytest.raises(ConnectionLost, match="1 connections"):
         await joined(broker, certificates)
     broker.links[0].abort()
-    async with asyncio.timeout(SOON):
+    async with asyncio.timeout(TIMEOUT):
         await lost
 
 
@@ -251,7 +256,7 @@ async def test_a_stopping_server_refuses_new_sessions_and_ends_old_ones(
     with pytest.raises(ConnectionLost, match="stopping"):
         await joined(broker, certificates)
     await broker.listener.close()
-    async with asyncio.timeout(SOON):
+    async with asyncio.timeout(TIMEOUT):
         assert "dropped" in str(await lost)
     assert "closed" in str(broker.lost[0])
 
@@ -269,7 +274,7 @@ async def test_sending_while_the_listener_closes_raises_nothing(
     broker.links[0].send(Ping(request=1))
     broker.links[0].close()
     await closing
-    async with asyncio.timeout(SOON):
+    async with asyncio.timeout(TIMEOUT):
         await lost
     assert faults == []
 
@@ -291,7 +296,7 @@ async def test_a_failing_connection_does_not_stop_the_timers(
         raise ZeroDivisionError
 
     monkeypatch.setattr(channel, "tick", fails)
-    async with asyncio.timeout(SOON):
+    async with asyncio.timeout(TIMEOUT):
         while len(looked) < 3:
             await asyncio.sleep(0.01)
     assert all(isinstance(fault["exception"], ZeroDivisionError) for fault in faults)
@@ -327,7 +332,7 @@ async def test_a_message_that_fails_does_not_leave_the_next_lying_there(
     wires = ZmqReader(here, take)
     for message in (b"1", b"2", b"3"):
         there.send(message)
-    async with asyncio.timeout(SOON):
+    async with asyncio.timeout(TIMEOUT):
         await done.wait()
     assert heard == [b"1", b"2", b"3"]
     wires.close()
@@ -345,7 +350,7 @@ async def test_a_terminated_context_ends_a_clients_connection(
     lost = await joined(broker, certificates)
     thread = threading.Thread(target=context.term, daemon=True)
     thread.start()
-    async with asyncio.timeout(SOON):
+    async with asyncio.timeout(TIMEOUT):
         error = await lost
         while thread.is_alive():
             await asyncio.sleep(0.01)
@@ -358,13 +363,12 @@ async def test_a_terminated_context_ends_a_servers_connections(
     listen: Callable[..., Broker], certificates: Certificates, caplog: pytest.LogCaptureFixture
 ) -> None:
     broker = listen()
-    lost = await joined(broker, certificates)
+    await joined(broker, certificates)
     assert broker.listener._zmq is not None
     thread = threading.Thread(target=broker.listener._zmq.term, daemon=True)
     thread.start()
-    async with asyncio.timeout(SOON):
+    async with asyncio.timeout(TIMEOUT):
         while not broker.lost or thread.is_alive():
             await asyncio.sleep(0.01)
     assert "terminated" in str(broker.lost[0])
     assert any(each.levelname == "ERROR" and "ZeroMQ" in each.message for each in caplog.records)
-    lost.cancel()

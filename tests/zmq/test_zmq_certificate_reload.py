@@ -34,7 +34,7 @@ from ciphermq.transport import tls
 from ciphermq.zmq import TlsDealer, TlsRouter, client_context, server_context
 from support.queues.deployment import make_deployment, now_ms
 from support.security.certificates import Certificates
-from support.waiting import until
+from support.waiting import TIMEOUT, until
 
 
 @pytest.fixture(autouse=True)
@@ -300,7 +300,7 @@ def test_sockets_that_only_wait_warn_before_their_certificates_expire(
         port = router.socket.bind_to_random_port("tcp://127.0.0.1")
         dealer.connect(f"tcp://127.0.0.1:{port}")
         dealer.send(b"hello")
-        router.recv(timeout=20)
+        router.recv(timeout=TIMEOUT)
         assert warned() == []
         real = time.time_ns
         monkeypatch.setattr(time, "time_ns", lambda: real() + 360 * limits.DAY * 10**9)

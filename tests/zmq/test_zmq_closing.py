@@ -13,7 +13,7 @@ import time
 from functools import partial
 
 import pytest
-from zmq_kit import SOON, bind, client, met, nobody, quiet, server
+from zmq_kit import bind, client, met, nobody, quiet, server
 
 import zmq
 from ciphermq._common import limits
@@ -23,13 +23,15 @@ from ciphermq.zmq import asyncio as aio
 from ciphermq.zmq.protocol import limits as zmq_limits
 from ciphermq.zmq.sockets import at_exit
 from support.garbage import collect_garbage
-from support.waiting import until
+from support.waiting import TIMEOUT, scaled, until
 
 pytestmark = pytest.mark.extended
 
 MESSAGES = [b"result %d" % number for number in range(5)]
 PEERS = ["healthy", "slow", "restarted", "dead"]
 BRIEF = 0.1
+PROMPTLY = scaled(20)
+"""The most seconds for a close that must not use up its long timeout."""
 
 
 def logged_counts(text):
@@ -49,7 +51,7 @@ class Service:
     def __init__(self, certificates, state):
         self.state = state
         self.address = nobody()
-        self.timeout = BRIEF if state in ("slow", "dead") else SOON
+        self.timeout = BRIEF if state in ("slow", "dead") else TIMEOUT
         """A timeout for the close, which must run out only if the peer can't answer."""
         self.expected_log = [] if state == "healthy" else [len(MESSAGES)]
         self.received = []
@@ -88,6 +90,8 @@ class Service:
     def close(self):
         for router in self._routers:
             router.close(0)
+        if self._reader.ident:
+            self._reader.join()
 
 
 @pytest.fixture(params=PEERS)
@@ -126,12 +130,12 @@ def test_a_blocking_dealer_waits_and_logs(certificates, service, caplog, way):
         closed = dealer._close_finished
         del dealer
         collect_garbage()
-        assert closed.wait(SOON)
+        assert closed.wait(TIMEOUT)
         until(lambda: not at_exit._closer.get().closings, "ZeroMQ's queue is still watched")
     elif way == "destroyed":
         context.destroy()
         dealer.close()
-    assert time.monotonic() - began < SOON
+    assert time.monotonic() - began < PROMPTLY
     assert logged_counts(caplog.text) == service.expected_log
     service.check_arrival()
     context.term()
@@ -149,11 +153,13 @@ def close_by_signal(dealer, service):
         signal.pthread_kill(threading.main_thread().ident, signal.SIGUSR1)
 
     before = signal.signal(signal.SIGUSR1, handler)
+    interrupting = threading.Thread(target=interrupt)
+    interrupting.start()
     try:
-        threading.Thread(target=interrupt).start()
         with pytest.raises(UsageError, match="closed"):
             dealer.recv()
     finally:
+        interrupting.join()
         signal.signal(signal.SIGUSR1, before)
 
 
@@ -167,7 +173,7 @@ async def test_an_asyncio_dealer_waits_and_logs(certificates, service, caplog, m
     for message in MESSAGES:
         await dealer.send(message)
     service.after_the_messages()
-    async with asyncio.timeout(SOON / 2):
+    async with asyncio.timeout(TIMEOUT / 2):
         if way == "async with":
             with raises_if(service.state == "restarted"):
                 async with dealer:
@@ -240,7 +246,7 @@ def test_the_end_of_a_program_waits_and_logs(certificates, service, ending):
         print(file=program.stdin, flush=True)
         program.stdout.readline()
         service.after_the_messages()
-        _, log = program.communicate("\n", timeout=2 * SOON)
+        _, log = program.communicate("\n", timeout=TIMEOUT)
     assert (program.returncode, logged_counts(log)) == (0, service.expected_log), log
     service.check_arrival()
 
@@ -249,7 +255,7 @@ def test_the_end_of_a_program_waits_and_logs(certificates, service, ending):
 @pytest.mark.parametrize("kind", ["blocking", "asyncio"])
 async def test_a_router_waits_and_logs(certificates, dealer, caplog, monkeypatch, kind, state):
     router = (aio.TlsRouter if kind == "asyncio" else TlsRouter)(server(certificates))
-    timeout = SOON if state == "healthy" else BRIEF
+    timeout = TIMEOUT if state == "healthy" else BRIEF
     monkeypatch.setattr(limits, "LINGER", timeout)
     router.bind(address := nobody())
     alice = dealer(address)
@@ -274,35 +280,35 @@ async def test_a_router_waits_and_logs(certificates, dealer, caplog, monkeypatch
         router.close(timeout)
     assert logged_counts(caplog.text) == ([] if state == "healthy" else [len(MESSAGES)])
     if state == "healthy":
-        reading.join(SOON)
+        reading.join(TIMEOUT)
         assert received == MESSAGES
 
 
 def test_a_close_does_not_wait_for_the_peers_next_tick(certificates, dealer, monkeypatch, caplog):
-    monkeypatch.setattr(zmq_limits, "ZMQ_TICK", 10 * SOON)
+    monkeypatch.setattr(zmq_limits, "ZMQ_TICK", 2 * TIMEOUT)
     with contextlib.closing(Service(certificates, "healthy")) as service:
         service.before_the_messages()
         alice = dealer(service.address)
         alice.send(b"one")
-        alice.close(SOON)
+        alice.close(TIMEOUT)
         assert not logged_counts(caplog.text)
 
 
 def test_a_req_waits_for_its_answer_unless_it_has_timed_out(certificates, dealer, echo, caplog):
     answered = dealer(echo().address, kind=TlsReq)
     answered.send(b"question")
-    answered.close(SOON)
+    answered.close(TIMEOUT)
     assert not logged_counts(caplog.text)
     with TlsRouter(server(certificates)) as router:
         router.bind(address := nobody())
         unanswered = dealer(address, kind=TlsReq)
         unanswered.send(b"question")
-        router.recv(timeout=SOON)
+        router.recv(timeout=TIMEOUT)
         with pytest.raises(WaitTimeout):
             unanswered.recv(timeout=0)
         began = time.monotonic()
-        unanswered.close(2 * SOON)
-        assert time.monotonic() - began < SOON
+        unanswered.close(TIMEOUT)
+        assert time.monotonic() - began < PROMPTLY
         assert logged_counts(caplog.text) == [1]
         until(lambda: not router.sessions, "the router still has the session")
 
@@ -312,16 +318,18 @@ def test_a_session_that_is_ended_in_order_during_a_close_raises_nothing(certific
         until(lambda: alice._machine.awaits_acks, "the client does not close")
         router.end(peer)
 
+    ending = threading.Thread(target=end_the_session)
     with TlsRouter(server(certificates)) as router:
         router.bind(address := nobody())
         with TlsDealer(client(certificates), server_name="localhost") as alice:
-            alice.close = partial(alice.close, SOON)
+            alice.close = partial(alice.close, TIMEOUT)
             alice.connect(address)
             peer = met(router, alice)
             quiet(router, alice)
             alice.send(b"bye")
             until(lambda: router._machine.inbox, "the message has not come")
-            threading.Thread(target=end_the_session).start()
+            ending.start()
+        ending.join()
     assert logged_counts(caplog.text) == [1]
 
 
@@ -331,7 +339,7 @@ def test_a_router_that_closes_acknowledges_no_unread_message(certificates, deale
         alice = dealer(address)
         alice.send(b"unread")
         until(lambda: router._machine.inbox, "the message has not come")
-    alice.close(SOON)
+    alice.close(TIMEOUT)
     assert logged_counts(caplog.text) == [1]
 
 
@@ -343,7 +351,7 @@ def test_a_router_that_closes_logs_what_it_has_read_ahead(certificates, dealer, 
             alice.send(message)
         until(lambda: len(router._machine.inbox) == len(MESSAGES), "the messages have not come")
         router.recv()
-        alice.close(SOON)
+        alice.close(TIMEOUT)
         assert not caplog.messages
     router.close()
     assert re.findall(r"not received.*messages=(\d+)", caplog.text) == [str(len(MESSAGES) - 1)]
@@ -357,8 +365,8 @@ def test_a_close_without_a_timeout_waits_for_the_server(certificates, dealer, ca
     until(alice._closed.is_set, "the close has not begun")
     with TlsRouter(server(certificates)) as router:
         bind(router, address)
-        assert router.recv(timeout=SOON)[1] == b"early"
-        closing.join(SOON)
+        assert router.recv(timeout=TIMEOUT)[1] == b"early"
+        closing.join(TIMEOUT)
         assert not closing.is_alive()
     assert logged_counts(caplog.text) == []
 
@@ -372,5 +380,5 @@ def test_the_warning_says_that_the_server_may_have_restarted(certificates, deale
     with TlsRouter(server(certificates)) as second:
         bind(second, address)
         alice.send(b"lost")
-        alice.close(SOON)
+        alice.close(TIMEOUT)
     assert "it has restarted" in caplog.text

@@ -29,8 +29,8 @@ from support.queues.deployment import Deployment, make_deployment, now_ms
 from support.security.certificates import Certificates
 from support.security.odd_certificates import DAY_MS
 from support.security.softhsm import PIN, make_softhsm
+from support.waiting import TIMEOUT
 
-SOON = 20.0
 PHRASE = "correct horse"
 
 
@@ -82,7 +82,7 @@ def known_as(bank: Deployment) -> Iterator[Any]:
             with TlsReq(tls, server_name="localhost") as client:
                 client.connect(f"tcp://127.0.0.1:{port}")
                 client.send(b"who am I?")
-                return client.recv(timeout=SOON).decode()
+                return client.recv(timeout=TIMEOUT).decode()
 
         thread = threading.Thread(target=serve)
         thread.start()
@@ -279,12 +279,12 @@ def test_an_idle_service_loads_newer_crls(
             tls = client_context(**files_of(place.identity(name)))
             with TlsReq(tls, server_name="localhost") as client:
                 client.connect(f"tcp://127.0.0.1:{port}")
-                client.send(b"hello", timeout=SOON)
+                client.send(b"hello", timeout=TIMEOUT)
                 done = threading.Event()
                 answering = threading.Thread(target=answer, args=(router, done))
                 answering.start()
                 try:
-                    return client.recv(timeout=SOON) == b"hello"
+                    return client.recv(timeout=TIMEOUT) == b"hello"
                 except TlsFailed:
                     return False
                 finally:
@@ -324,7 +324,7 @@ def answer(router: TlsRouter, done: threading.Event) -> None:
     while not done.is_set():
         with suppress(WaitTimeout):
             peer, parts = router.recv_multipart(timeout=0.02)
-            router.send_multipart(peer, parts, timeout=SOON)
+            router.send_multipart(peer, parts, timeout=TIMEOUT)
 
 
 # --- names ----------------------------------------------------------------------------------------

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from contextlib import closing, suppress
 
 import pytest
-from zmq_kit import SOON, Echo, client, server
+from zmq_kit import Echo, client, server
 
 from ciphermq.errors import ConnectionLost, WaitTimeout
 from ciphermq.testing.processes import free_port
@@ -16,7 +16,7 @@ from ciphermq.zmq import Timeouts, TlsDealer, TlsReq, TlsRouter
 from ciphermq.zmq import asyncio as looped
 from support.machine.names import Name
 from support.machine.silence import Nat, silent
-from support.waiting import until
+from support.waiting import TIMEOUT, until
 
 pytestmark = pytest.mark.extended
 
@@ -32,7 +32,7 @@ def nat(echo) -> Iterator[Nat]:
 
 def ask_until_answered(sock: TlsDealer, timeout: float) -> None:
     """Send again after each timeout, as the manual's client does."""
-    deadline = time.monotonic() + SOON
+    deadline = time.monotonic() + TIMEOUT
     while time.monotonic() < deadline:
         with suppress(WaitTimeout, ConnectionLost):
             sock.send(b"?", timeout=timeout)
@@ -44,23 +44,24 @@ def ask_until_answered(sock: TlsDealer, timeout: float) -> None:
 @pytest.mark.parametrize(
     ("kind", "timeout"),
     # The REQ's application gives up before the handshake's timeout, or after it.
-    [(TlsReq, 0.3), (TlsReq, 0.8), (TlsDealer, SOON)],
+    [(TlsReq, 0.3), (TlsReq, 0.8), (TlsDealer, TIMEOUT)],
 )
 def test_a_client_with_one_server_reconnects_after_a_nats_restart(
     nat: Nat, dealer, kind: type[TlsDealer], timeout: float
 ) -> None:
     alice = dealer(f"tcp://127.0.0.1:{nat.port}", kind=kind, times=QUICK)
     alice.socket.linger = 1234
-    ask_until_answered(alice, SOON)
+    ask_until_answered(alice, TIMEOUT)
     nat.restart()
     ask_until_answered(alice, timeout)
-    assert alice.socket.linger == 1234
+    with alice._socket_lock:  # the background thread changes the option while it reconnects
+        assert alice.socket.linger == 1234
 
 
 async def test_an_asyncio_client_reconnects_after_a_nats_restart(nat: Nat, certificates) -> None:
     async with looped.TlsReq(client(certificates), server_name="localhost", times=QUICK) as alice:
         alice.connect(f"tcp://127.0.0.1:{nat.port}")
-        async with asyncio.timeout(SOON):
+        async with asyncio.timeout(TIMEOUT):
             for _ in range(2):
                 answer = None
                 while answer is None:
@@ -79,7 +80,7 @@ def test_a_slow_service_keeps_its_clients_connection(dealer, certificates) -> No
         alice = dealer(f"tcp://127.0.0.1:{nat.port}", kind=TlsReq)
         for _ in range(3):
             alice.send(b"?")
-            router.recv(timeout=SOON)
+            router.recv(timeout=TIMEOUT)
             with pytest.raises(WaitTimeout):
                 alice.recv(timeout=0)
         assert nat.connections == 1
@@ -99,7 +100,7 @@ def test_a_client_passes_the_silent_first_address_of_a_name(
         # With IMMEDIATE, ZeroMQ accepts no message until it is connected.
         alice.socket.immediate = immediate
         alice.connect(f"tcp://localhost:{port}")
-        ask_until_answered(alice, SOON)
+        ask_until_answered(alice, TIMEOUT)
 
 
 @pytest.mark.parametrize(
@@ -122,7 +123,8 @@ def test_a_client_with_a_routing_id_reconnects_after_a_nats_restart(
         ask_until_answered(alice, 0.8)
         nat.restart()
     ask_until_answered(alice, 0.8)
-    assert alice.socket.routing_id == b"alice"
+    with alice._socket_lock:  # the background thread changes the option while it reconnects
+        assert alice.socket.routing_id == b"alice"
 
 
 @pytest.mark.parametrize("kind", [TlsReq, TlsDealer])
@@ -145,5 +147,5 @@ def test_a_client_keeps_its_routing_id_if_the_server_returns_during_a_probe(
 
     until(is_probing)
     end: Echo = echo(tls, at=address)
-    ask_until_answered(alice, SOON)
+    ask_until_answered(alice, TIMEOUT)
     assert {peer.envelope[0] for peer, _ in end.heard} == {b"alice"}

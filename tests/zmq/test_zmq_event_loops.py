@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 import zmq.asyncio
-from zmq_kit import SOON, client, server
+from zmq_kit import client, server
 
 import zmq
 from ciphermq._common.limits import MIB
@@ -16,6 +16,7 @@ from ciphermq.testing.processes import free_port
 from ciphermq.zmq import asyncio as looped
 from ciphermq.zmq.protocol import limits
 from support.security.certificates import Certificates
+from support.waiting import TIMEOUT
 
 pytestmark = pytest.mark.extended
 
@@ -23,7 +24,7 @@ pytestmark = pytest.mark.extended
 @pytest.mark.parametrize("context", [None, "asyncio"])
 async def test_messages_of_all_sizes_make_a_round_trip(certificates, context: str | None) -> None:
     given = zmq.asyncio.Context() if context else None
-    async with asyncio.timeout(2 * SOON):
+    async with asyncio.timeout(TIMEOUT):
         async with looped.TlsRouter(server(certificates), context=given) as router:
             port = router.socket.bind_to_random_port("tcp://127.0.0.1")
 
@@ -71,7 +72,7 @@ async def test_a_send_that_is_cancelled_sends_nothing(certificates, echo, monkey
     monkeypatch.setattr(limits, "MAX_ZMQ_WAITING", 50_000)
     port = free_port()
     async with (
-        asyncio.timeout(SOON),
+        asyncio.timeout(TIMEOUT),
         looped.TlsDealer(client(certificates), server_name="localhost") as alice,
     ):
         alice.connect(f"tcp://127.0.0.1:{port}")
@@ -86,7 +87,7 @@ async def test_a_send_that_is_cancelled_sends_nothing(certificates, echo, monkey
 
 async def test_errors_reach_a_waiting_call(certificates: Certificates, tmp_path: Path) -> None:
     others = Certificates(tmp_path)
-    async with asyncio.timeout(SOON):
+    async with asyncio.timeout(TIMEOUT):
         async with looped.TlsRouter(server(certificates)) as router:
             port = router.socket.bind_to_random_port("tcp://127.0.0.1")
             waiting = asyncio.create_task(router.recv())
@@ -100,7 +101,7 @@ async def test_errors_reach_a_waiting_call(certificates: Certificates, tmp_path:
 
 
 async def test_a_revocation_disconnects_a_client_and_keeps_it_out(authority: Certificates) -> None:
-    async with asyncio.timeout(SOON), looped.TlsRouter(server(authority)) as router:
+    async with asyncio.timeout(TIMEOUT), looped.TlsRouter(server(authority)) as router:
         port = router.socket.bind_to_random_port("tcp://127.0.0.1")
         async with looped.TlsDealer(client(authority), server_name="localhost") as alice:
             alice.connect(f"tcp://127.0.0.1:{port}")
@@ -122,7 +123,7 @@ async def test_a_revocation_disconnects_a_client_and_keeps_it_out(authority: Cer
 
 
 async def test_a_dealer_closed_with_queued_messages_raises(certificates) -> None:
-    async with asyncio.timeout(SOON):
+    async with asyncio.timeout(TIMEOUT):
         alice = looped.TlsDealer(client(certificates), server_name="localhost")
         alice.socket.linger = 0
         alice.connect(f"tcp://127.0.0.1:{free_port()}")
@@ -136,7 +137,7 @@ async def test_a_dealer_closed_with_queued_messages_raises(certificates) -> None
 
 
 async def test_an_asyncio_router_closed_with_queued_messages_raises(certificates) -> None:
-    async with asyncio.timeout(SOON):
+    async with asyncio.timeout(TIMEOUT):
         router = looped.TlsRouter(server(certificates))
         router.socket.linger = 0
         port = router.socket.bind_to_random_port("tcp://127.0.0.1")

@@ -27,6 +27,7 @@ from ciphermq.zmq.sockets.connection import ZmqTlsConnection
 from ciphermq.zmq.sockets.listener import ZmqListener
 from support.security.certificates import Certificates
 from support.suite.soak import SOAK, sized
+from support.waiting import TIMEOUT
 
 IDENTITIES = sized(12_000, soak=100_000)
 """So many that keeping their TLS state would take more than twice `MAX_GROWTH`."""
@@ -48,9 +49,8 @@ MAX_BYTES_EACH = limits.KIB
 MAX_BLOCKS_EACH = 1
 """Python's memory blocks for each identity after `SETTLED`: any leak reaches it."""
 
-SOON = 200.0
 
-pytestmark = [pytest.mark.timeout(240), pytest.mark.extended]
+pytestmark = pytest.mark.extended
 
 
 def resident() -> int:
@@ -88,7 +88,7 @@ class Flood:
     def __init__(self, address: str, numbers: range) -> None:
         self._numbers = numbers
         self._socket = zmq.Context.instance().socket(zmq.DEALER)
-        self._socket.linger, self._socket.sndtimeo = 0, int(SOON * 1000)
+        self._socket.linger, self._socket.sndtimeo = 0, int(TIMEOUT * 1000)
         self._socket.connect(address)
         self._thread = threading.Thread(target=self._run)
 
@@ -111,7 +111,7 @@ def test_a_router_bounds_its_sessions_in_a_flood_of_identities(certificates: Cer
     with TlsRouter(tls, bounds=bounds) as router, ExitStack() as floods:
         port = router.socket.bind_to_random_port("tcp://127.0.0.1")
         growth, most = Growth(), 0
-        deadline = time.monotonic() + SOON
+        deadline = time.monotonic() + TIMEOUT
         for wave in WAVES:
             floods.enter_context(Flood(f"tcp://127.0.0.1:{port}", wave))
             while router._machine.refused < wave.stop - 100:
@@ -127,10 +127,10 @@ def test_a_router_bounds_its_sessions_in_a_flood_of_identities(certificates: Cer
 async def flooded_broker(tls: ssl.SSLContext) -> int:
     """The most connections there were at a time."""
     acceptor, most, growth = ConnectionAcceptor({}), 0, Growth()
-    options = LinkOptions(handshake_timeout=SOON)
+    options = LinkOptions(handshake_timeout=TIMEOUT)
     listener = ZmqListener(("127.0.0.1", 0), lambda: tls, acceptor, options=options)
     port = listener.start()[1]
-    async with asyncio.timeout(SOON):
+    async with asyncio.timeout(TIMEOUT):
         # The floods stay connected: log records of their lost handshakes would count as growth.
         with ExitStack() as floods:
             for wave in WAVES:
@@ -152,7 +152,7 @@ def test_a_broker_bounds_handshakes_and_log_lines_in_a_flood_of_identities(
     tls = certificates.server(protocols=(ALPN,))
     assert asyncio.run(flooded_broker(tls)) == limits.MAX_HANDSHAKES
     lines = [line for line in caplog.messages if "number=" in line]
-    assert 0 < len(lines) <= SOON + 1
+    assert 0 < len(lines) <= TIMEOUT + 1
     # Those that still were there at the end are logged one by one.
     assert len(caplog.messages) <= len(lines) + limits.MAX_HANDSHAKES
 

@@ -10,6 +10,7 @@ import pytest
 
 from ciphermq import deployment
 from ciphermq._common.clock import now_ms
+from support.waiting import TIMEOUT
 
 pytestmark = pytest.mark.extended
 
@@ -44,5 +45,5 @@ def test_one_greenlet_answers_another(patch: str, tmp_path: Path) -> None:
     home = tmp_path / "home"
     deployment.make(home, now_ms=now_ms(), passphrase=None, hosts=["localhost"], port=7443)
     command = [sys.executable, "-c", patch + PROGRAM]
-    done = subprocess.run(command, cwd=home, capture_output=True, text=True, timeout=200)
+    done = subprocess.run(command, cwd=home, capture_output=True, text=True, timeout=TIMEOUT)
     assert (done.returncode, done.stdout) == (0, "[b'hello']\n"), done.stderr

@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator
 from contextlib import suppress
 
 import pytest
-from zmq_kit import SOON, client
+from zmq_kit import client
 
 import zmq
 from ciphermq.errors import ConnectionLost, WaitTimeout
@@ -20,7 +20,7 @@ from ciphermq.zmq import asyncio as looped
 from ciphermq.zmq.sockets import host_names
 from ciphermq.zmq.sockets.host_names import NamedEndpoint
 from support.machine.names import NAME, Name
-from support.waiting import until
+from support.waiting import TIMEOUT, until
 
 
 @pytest.fixture
@@ -38,7 +38,7 @@ def named(monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[..., Name]]:
 
 
 def ask(sock: TlsDealer) -> None:
-    deadline = time.monotonic() + SOON
+    deadline = time.monotonic() + TIMEOUT
     while time.monotonic() < deadline:
         with suppress(WaitTimeout, ConnectionLost):
             sock.send(b"?", timeout=2)
@@ -57,7 +57,7 @@ def test_a_name_without_an_answer_keeps_no_client_from_another_server(
     silent = named(name="silent.invalid")
     silent.answers.clear()
     # The failover must not depend on the long timeout after which a connection counts as dead.
-    alice = dealer("", kind=kind, times=Timeouts(handshake=10 * SOON))
+    alice = dealer("", kind=kind, times=Timeouts(handshake=10 * TIMEOUT))
     for host in hosts:
         alice.connect(f"tcp://{host}.invalid:{port}")
     ask(alice)
@@ -108,7 +108,7 @@ def test_a_router_leaves_an_address_at_which_only_a_forwarder_is_left(
     monkeypatch.setattr(host_names, "_PROBE_TIMEOUT", 0.2)
     port, name = free_port(), named("127.0.0.1")
     with socket.create_server(("127.0.0.1", port)) as forwarder:
-        forwarder.settimeout(SOON)
+        forwarder.settimeout(TIMEOUT)
         echo(at=f"tcp://{NAME}:{port}", connects=True)
         forwarder.accept()[0].close()
         name.addresses = ["127.0.0.2"]
@@ -139,7 +139,7 @@ async def test_an_event_loop_is_woken_by_the_end_of_a_look_up(
     async with looped.TlsReq(client(certificates, "alice"), server_name="localhost") as alice:
         alice.connect(end.address.replace("127.0.0.1", NAME))
         await alice.send(b"?")
-        assert await asyncio.wait_for(alice.recv(), SOON) == b"alice?"
+        assert await asyncio.wait_for(alice.recv(), TIMEOUT) == b"alice?"
 
 
 def test_an_application_disconnects_by_the_name(named, dealer) -> None:

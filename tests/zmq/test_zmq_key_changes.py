@@ -15,11 +15,11 @@ from ciphermq.errors import ConnectionLost, TlsFailed, UsageError
 from ciphermq.identity import files
 from ciphermq.zmq import TlsReq, TlsRouter, client_context, server_context
 from support.key_changes.conformance import KeyChangeConformance
-from support.key_changes.holder import CLIENTS, TIMEOUT
+from support.key_changes.holder import CLIENTS
 from support.key_changes.machines import CA, Machines
 from support.key_changes.without_broker import WithoutBroker, copy_whole
 from support.user import pages
-from support.waiting import until
+from support.waiting import TIMEOUT, until
 
 pytestmark = pytest.mark.extended
 

@@ -14,14 +14,14 @@ from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 
 import pytest
-from zmq_kit import SOON, client, met, nobody, server
+from zmq_kit import client, met, nobody, server
 
 import zmq
 from ciphermq.errors import TlsFailed
 from ciphermq.testing.processes import free_port
 from ciphermq.zmq import TlsDealer, TlsReq, TlsRouter
 from ciphermq.zmq import asyncio as aio
-from support.waiting import until
+from support.waiting import TIMEOUT, until
 
 pytestmark = pytest.mark.extended
 
@@ -53,8 +53,9 @@ def test_sockets_meet_before_any_other_call(certificates, host, router_binds, ra
             connects.connect(address)
         until(lambda: router.peers, "the client is not admitted")
         router.send(router.peers[0], b"the server speaks first")
-        assert dealer.recv(timeout=SOON) == b"the server speaks first"
+        assert dealer.recv(timeout=TIMEOUT) == b"the server speaks first"
         dealer.send(b"kept")
+        dealer.socket.linger = LONG_LINGER
         dealer.close(0)
         until(lambda: not router.peers, "the client has not left")
         assert router.recv(timeout=0)[1] == b"kept"
@@ -68,7 +69,7 @@ async def test_asyncio_sockets_meet_before_any_other_call(certificates, host):
     ):
         router.bind(address := f"tcp://{host}:{free_port()}")
         dealer.connect(address)
-        async with asyncio.timeout(SOON):
+        async with asyncio.timeout(TIMEOUT):
             while not router.peers:
                 await asyncio.sleep(0.01)
 
@@ -84,7 +85,7 @@ def test_a_req_fails_over_between_ipv6_and_ipv4(certificates, dead, alive):
         request.connect(f"tcp://{dead}:{free_port()}")
         request.connect(f"tcp://{alive}:{port}")
         request.send(b"question")
-        assert router.recv(timeout=SOON)[1] == b"question"
+        assert router.recv(timeout=TIMEOUT)[1] == b"question"
 
 
 def test_a_session_that_ends_before_the_first_call_is_no_error(certificates):
@@ -98,7 +99,7 @@ def test_a_session_that_ends_before_the_first_call_is_no_error(certificates):
         router.end(first := router.peers[0])
         until(lambda: [peer for peer in router.peers if peer is not first], "it did not return")
         dealer.send(b"hello")
-        assert router.recv(timeout=SOON)[1] == b"hello"
+        assert router.recv(timeout=TIMEOUT)[1] == b"hello"
 
 
 def test_a_refusal_before_the_first_call_is_raised_by_that_call(certificates):
@@ -111,7 +112,7 @@ def test_a_refusal_before_the_first_call_is_raised_by_that_call(certificates):
         dealer.connect(address)
         until(lambda: ended, "there was no handshake")
         with pytest.raises(TlsFailed):
-            dealer.recv(timeout=SOON)
+            dealer.recv(timeout=TIMEOUT)
 
 
 def can_listen(port):
@@ -136,12 +137,14 @@ def test_a_close_that_runs_out_of_time_does_not_block_later_closes(certificates,
                 (router if side == "router" else dealer).socket.close(linger=0)
                 dealer.close(0)
                 router.close(0)
-            until(partial(can_listen, port), "the closed router's port is free", seconds=SOON)
+            until(partial(can_listen, port), "the closed router's port is free")
 
 
 # --- the end of the program ----------------------------------------------------------------------
 
 COUNT, SIZE = 100, 40_000
+LONG_LINGER = int(2000 * TIMEOUT)
+"""A LINGER in milliseconds that outlasts the wait for a program or a thread."""
 BEGINNING = f"""
 import asyncio, atexit, sys, threading, zmq
 last_words = []
@@ -225,7 +228,7 @@ def run_to_its_end(program, certificates, address, linger):
         [sys.executable, "-c", text, address, *files],
         capture_output=True,
         text=True,
-        timeout=100,
+        timeout=TIMEOUT,
         check=True,
     )
     return done.stderr
@@ -236,8 +239,8 @@ def test_a_program_that_ends_without_close_sends_its_messages(certificates, prog
     with TlsRouter(server(certificates)) as router:
         router.bind(address := nobody())
         with ThreadPoolExecutor() as pool:
-            said = pool.submit(run_to_its_end, program, certificates, address, 60_000)
-            assert [len(router.recv(timeout=SOON)[1]) for _ in range(COUNT)] == [SIZE] * COUNT
+            said = pool.submit(run_to_its_end, program, certificates, address, LONG_LINGER)
+            assert [len(router.recv(timeout=TIMEOUT)[1]) for _ in range(COUNT)] == [SIZE] * COUNT
         assert said.result() == ""
 
 
@@ -256,8 +259,9 @@ def test_a_child_waits_for_the_queue_of_a_closed_socket(certificates, end):
     program += "\n    (process := type(process)(target=child)).start(); process.join()"
     with TlsRouter(server(certificates)) as router:
         router.bind(address := nobody())
-        assert run_to_its_end(program, certificates, address, 60_000).count("messages=1 ") == 10
-        assert [len(router.recv(timeout=SOON)[1]) for _ in range(10)] == [500_000] * 10
+        said = run_to_its_end(program, certificates, address, LONG_LINGER)
+        assert said.count("messages=1 ") == 10
+        assert [len(router.recv(timeout=TIMEOUT)[1]) for _ in range(10)] == [500_000] * 10
 
 
 @pytest.mark.parametrize("program", [BLOCKING, ASYNCIO], ids=["blocking", "asyncio"])
@@ -282,7 +286,7 @@ while sum(each.name != "ciphermq work" for each in threading.enumerate()) > 2:
     time.sleep(0.01)
 os._exit(0)
 """
-    assert run_to_its_end(program, certificates, nobody(), 600_000) == ""
+    assert run_to_its_end(program, certificates, nobody(), LONG_LINGER) == ""
 
 
 def test_the_warning_says_that_no_server_answered(certificates):
@@ -309,7 +313,7 @@ for _ in range(50):
     with TlsRouter(server(certificates)) as router, ThreadPoolExecutor() as pool:
         router.bind(address := nobody())
         said = pool.submit(run_to_its_end, program, certificates, address, 200)
-        peer, _ = router.recv(timeout=SOON)
+        peer, _ = router.recv(timeout=TIMEOUT)
         router.send(peer, b"welcome")
         assert re.search(r"messages=5[01]\b", said.result())
 
@@ -317,10 +321,10 @@ for _ in range(50):
 def test_an_unused_dealer_does_not_hold_up_its_context(certificates):
     context = zmq.Context()
     with TlsDealer(client(certificates), server_name="localhost", context=context) as dealer:
-        dealer.socket.linger = 600_000
+        dealer.socket.linger = LONG_LINGER
         dealer.connect(nobody())
         until(lambda: dealer.sessions, "no handshake has begun")
     ending = threading.Thread(target=context.term, daemon=True)
     ending.start()
-    ending.join(SOON)
+    ending.join(TIMEOUT)
     assert not ending.is_alive()

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import pytest
 from test_zmq_machines import Network
-from zmq_kit import SOON, nobody, server
+from zmq_kit import nobody, server
 
 from ciphermq.errors import ConnectionLost, WaitTimeout
 from ciphermq.zmq import TlsReq, TlsRouter
 from ciphermq.zmq.protocol.packet import PacketKind, parse
 from ciphermq.zmq.protocol.router import SessionLimits
-from support.waiting import until
+from support.waiting import TIMEOUT, until
 
 
 def ask(net, question):
@@ -75,14 +75,14 @@ def test_a_dealer_that_misses_a_message_ends_its_session_at_the_router(certifica
 def test_a_req_that_fails_over_ends_its_session_at_the_former_server(certificates, dealer):
     with TlsRouter(server(certificates)) as first, TlsRouter(server(certificates)) as second:
         alice = dealer("", kind=TlsReq)
-        alice.socket.linger = int(1000 * SOON)
+        alice.socket.linger = int(1000 * TIMEOUT)
         for router in (first, second):
             router.bind(address := nobody())
             alice.connect(address)
         alice.send(b"one")
         until(lambda: first._machine.inbox or second._machine.inbox, "the request has not come")
         (former,) = (router for router in (first, second) if router._machine.inbox)
-        peer, _ = former.recv(timeout=SOON)
+        peer, _ = former.recv(timeout=TIMEOUT)
         with pytest.raises(WaitTimeout):
             alice.recv(timeout=0)
         alice.send(b"two")

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import os
 import threading
-import time
+from functools import partial
 from typing import Any
 
 import pytest
-from zmq_kit import SOON, client, handshake, has_come, here, met, nobody, server
+from zmq_kit import client, handshake, has_come, here, met, nobody, server
 
 from ciphermq._common.limits import KIB, MIB
 from ciphermq.errors import CipherMQError, UsageError, WaitTimeout
@@ -17,6 +17,7 @@ from ciphermq.zmq import TlsDealer, TlsReq, TlsRouter
 from ciphermq.zmq.protocol import limits
 from ciphermq.zmq.sockets.socket_io import ZMQ_LOCAL_BUFFER
 from support.security.certificates import Certificates
+from support.waiting import TIMEOUT, until
 
 # --- parts and sizes -----------------------------------------------------------------------------
 
@@ -27,8 +28,8 @@ def test_parts_are_kept_and_the_client_is_known(echo, dealer) -> None:
     parts = [b"", b"two", b"", bytes(40_000), b"x" * 3_000_000]
     alice.send_multipart(parts)
     bob.send(b"one")
-    assert alice.recv_multipart(timeout=SOON) == [b"alice", *parts]
-    assert bob.recv(timeout=SOON) == b"bobone"
+    assert alice.recv_multipart(timeout=TIMEOUT) == [b"alice", *parts]
+    assert bob.recv(timeout=TIMEOUT) == b"bobone"
     assert alice.tls_version == "TLSv1.3"
     assert alice.peer_certificate
     assert end.heard[0][0].certificate
@@ -42,13 +43,13 @@ def test_order_is_kept_and_small_messages_share_records(echo, dealer) -> None:
     for parts in sent:
         alice.send_multipart(parts)
     alice.flush()
-    assert [alice.recv_multipart(timeout=SOON)[1:] for _ in sent] == sent
+    assert [alice.recv_multipart(timeout=TIMEOUT)[1:] for _ in sent] == sent
     small = 0
     for _ in range(3000):
         alice.send(b"x")
         small += 1
     for _ in range(small):
-        alice.recv(timeout=SOON)
+        alice.recv(timeout=TIMEOUT)
     assert alice._machine._current is not None
     assert alice._machine._current.session.records < 3000
 
@@ -58,22 +59,19 @@ def test_a_message_goes_out_though_nothing_else_is_called(echo, dealer) -> None:
     alice = dealer(end.address)
     for number in range(5):
         alice.send(b"%d" % number)
-    deadline = time.monotonic() + SOON
-    while len(end.heard) < 5 and time.monotonic() < deadline:
-        time.sleep(0.01)
+    until(lambda: len(end.heard) >= 5)
     assert [parts for _, parts in end.heard] == [[b"%d" % number] for number in range(5)]
 
 
 def test_what_was_sent_goes_before_the_socket_closes(echo, certificates: Certificates) -> None:
     end = echo()
     with TlsDealer(client(certificates), server_name="localhost") as alice:
+        alice.close = partial(alice.close, TIMEOUT)
         alice.connect(end.address)
         for number in range(3):
             alice.send(b"%d" % number)
     assert alice.sessions == 1
-    deadline = time.monotonic() + SOON
-    while len(end.heard) < 3 and time.monotonic() < deadline:
-        time.sleep(0.01)
+    until(lambda: len(end.heard) >= 3)
     assert [parts for _, parts in end.heard] == [[b"0"], [b"1"], [b"2"]]
 
 
@@ -85,7 +83,7 @@ def test_an_invalid_message_is_refused_and_the_socket_stays_usable(
     with pytest.raises(UsageError):
         alice.send_multipart(parts)
     alice.send(b"good")
-    assert alice.recv(timeout=SOON) == b"alicegood"
+    assert alice.recv(timeout=TIMEOUT) == b"alicegood"
 
 
 def test_what_was_sent_is_sent_as_it_was(echo, dealer) -> None:
@@ -94,8 +92,8 @@ def test_what_was_sent_is_sent_as_it_was(echo, dealer) -> None:
     alice.send_multipart([data])
     alice.send_multipart(parts)
     data[:], parts[0] = b"behind", b"behind"
-    assert alice.recv_multipart(timeout=SOON)[1] == b"before"
-    assert alice.recv_multipart(timeout=SOON)[1] == b"before"
+    assert alice.recv_multipart(timeout=TIMEOUT)[1] == b"before"
+    assert alice.recv_multipart(timeout=TIMEOUT)[1] == b"before"
 
 
 # --- REQ -----------------------------------------------------------------------------------------
@@ -109,7 +107,7 @@ def test_a_req_alternates_requests_and_answers(echo, dealer) -> None:
         req.send_multipart(parts)
         with pytest.raises(UsageError, match="answer"):
             req.send(b"too soon")
-        assert req.recv_multipart(timeout=SOON)[1:] == parts
+        assert req.recv_multipart(timeout=TIMEOUT)[1:] == parts
     assert req.sessions == 1
 
 
@@ -117,7 +115,7 @@ def test_requests_and_answers_larger_than_a_frame_may_be(echo, dealer) -> None:
     req = dealer(echo().address, kind=TlsReq)
     data = os.urandom(3 * limits.MAX_ZMQ_FRAME)
     req.send(data)
-    assert req.recv_multipart(timeout=SOON) == [b"alice", data]
+    assert req.recv_multipart(timeout=TIMEOUT) == [b"alice", data]
 
 
 def test_a_router_answers_a_req_once(certificates: Certificates, dealer) -> None:
@@ -126,9 +124,9 @@ def test_a_router_answers_a_req_once(certificates: Certificates, dealer) -> None
         req = dealer(f"tcp://127.0.0.1:{port}", kind=TlsReq)
         req.send(b"question")
         answers: list[bytes] = []
-        thread = threading.Thread(target=lambda: answers.append(req.recv(timeout=SOON)))
+        thread = threading.Thread(target=lambda: answers.append(req.recv(timeout=TIMEOUT)))
         thread.start()
-        peer, _ = router.recv(timeout=SOON)
+        peer, _ = router.recv(timeout=TIMEOUT)
         router.send(peer, b"answer")
         with pytest.raises(UsageError, match="REQ"):
             router.send(peer, b"another")
@@ -186,18 +184,16 @@ def test_a_small_message_wakes_a_thread_that_has_backed_off(certificates, dealer
         to_lazy, _ = handshake(router, lazy)
         while not to_lazy.full:
             router.send(to_lazy, bytes(MIB))
-        while not router._retries_slowly:
-            time.sleep(0.001)
+        until(lambda: router._retries_slowly)
         sleep.sound = True
-        while not sleep.waits:
-            time.sleep(0.001)
+        until(lambda: sleep.waits)
         for number in range(10):
             router.send(to_alice, b"%d" % number)
-        assert [alice.recv(timeout=SOON) for _ in range(10)] == [b"%d" % n for n in range(10)]
+        assert [alice.recv(timeout=TIMEOUT) for _ in range(10)] == [b"%d" % n for n in range(10)]
 
 
 def test_a_waiting_recv_sends_when_zeromq_has_capacity_again(certificates, monkeypatch) -> None:
-    monkeypatch.setattr(limits, "ZMQ_TICK", 2 * SOON)
+    monkeypatch.setattr(limits, "ZMQ_TICK", 2 * TIMEOUT)
     with (
         TlsRouter(server(certificates)) as router,
         TlsDealer(client(certificates, "alice"), server_name="localhost") as alice,
@@ -212,7 +208,7 @@ def test_a_waiting_recv_sends_when_zeromq_has_capacity_again(certificates, monke
 
         def serve() -> None:
             for _ in range(3):
-                router.recv(timeout=SOON)
+                router.recv(timeout=TIMEOUT)
             router.send(peer, b"all")
 
         for _ in range(3):  # less than a window's half, which would be acknowledged
@@ -220,7 +216,7 @@ def test_a_waiting_recv_sends_when_zeromq_has_capacity_again(certificates, monke
         assert alice._end.stuck()
         serving = threading.Thread(target=serve)
         serving.start()
-        assert alice.recv(timeout=SOON) == b"all"
+        assert alice.recv(timeout=TIMEOUT) == b"all"
         serving.join()
 
 
@@ -233,8 +229,8 @@ def test_a_send_that_times_out_sends_nothing(certificates, echo, dealer, monkeyp
         with pytest.raises(WaitTimeout, match="no server answered"):
             alice.send(b"second", timeout=0.02)
     end = echo(at=f"tcp://127.0.0.1:{port}")
-    alice.send(b"third", timeout=SOON)
-    assert [alice.recv(timeout=SOON)[:10] for _ in range(2)] == [b"alicefirst", b"alicethird"]
+    alice.send(b"third", timeout=TIMEOUT)
+    assert [alice.recv(timeout=TIMEOUT)[:10] for _ in range(2)] == [b"alicefirst", b"alicethird"]
     assert len(end.heard) == 2
 
 
@@ -247,7 +243,7 @@ def test_recv_returns_a_message_that_a_timer_check_has_read(
     If the window is closed, no further packet follows, so a `recv` that waited for one would stall
     both sides.
     """
-    monkeypatch.setattr(limits, "ZMQ_TICK", 2 * SOON)  # no background checks
+    monkeypatch.setattr(limits, "ZMQ_TICK", 2 * TIMEOUT)  # no background checks
     with TlsRouter(server(certificates)) as router:
         port = router.socket.bind_to_random_port("tcp://127.0.0.1")
         alice = dealer(f"tcp://127.0.0.1:{port}")
@@ -266,14 +262,14 @@ def test_recv_returns_a_message_that_a_timer_check_has_read(
             pytest.fail("it waits for more")
 
         monkeypatch.setattr(sock._end, "take_one", wait)
-        found = sock.recv(timeout=SOON)
+        found = sock.recv(timeout=TIMEOUT)
         assert found == b"come" or found == (peer, b"come")
 
 
 def test_recv_with_timeout_zero_returns_a_message_that_has_arrived(
     certificates, dealer, monkeypatch
 ) -> None:
-    monkeypatch.setattr(limits, "ZMQ_TICK", 2 * SOON)  # no background checks
+    monkeypatch.setattr(limits, "ZMQ_TICK", 2 * TIMEOUT)  # no background checks
     with TlsRouter(server(certificates)) as router:
         port = router.socket.bind_to_random_port("tcp://127.0.0.1")
         alice = dealer(f"tcp://127.0.0.1:{port}")
@@ -328,7 +324,7 @@ def test_a_closed_socket_raises(certificates, dealer) -> None:
     for sock in (router, alice):
         sock.close(timeout=0)
         with pytest.raises(UsageError, match="closed"):
-            sock.recv(timeout=SOON)
+            sock.recv(timeout=TIMEOUT)
     with pytest.raises(UsageError, match="closed"):
         alice.send(b"x")
 
@@ -346,6 +342,6 @@ def test_a_router_closed_with_queued_messages_raises(certificates, dealer) -> No
     assert not peer.alive
     assert router.peers == []
     with pytest.raises(UsageError, match="closed"):
-        router.recv(timeout=SOON)
+        router.recv(timeout=TIMEOUT)
     with pytest.raises(CipherMQError, match=r"it has left|is closed"):
         router.send(peer, b"x")

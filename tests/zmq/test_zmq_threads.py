@@ -10,18 +10,20 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 
 import pytest
-from zmq_kit import SOON, client, server
+from zmq_kit import client, server
 
 from ciphermq.errors import CipherMQError, UsageError, WaitTimeout
 from ciphermq.zmq import TlsDealer, TlsReq, TlsRouter
 from ciphermq.zmq import asyncio as looped
 from ciphermq.zmq.protocol import limits
+from ciphermq.zmq.sockets import background
 from ciphermq.zmq.sockets.background import BackgroundSocket
 from support.hookless_fork import each_fork
 from support.security.certificates import Certificates
-from support.waiting import until
+from support.waiting import TIMEOUT, scaled, until
 
 pytestmark = pytest.mark.extended
 
@@ -89,60 +91,76 @@ def test_answers_of_other_threads_do_not_wait(
     serving.start()
     alice = dealer(address, kind=TlsReq)
     alice.send(b"hello")
-    assert alice.recv(timeout=SOON) == b"hello"
-    monkeypatch.setattr(limits, "ZMQ_TICK", 2 * SOON)  # no background checks
+    assert alice.recv(timeout=TIMEOUT) == b"hello"
+    monkeypatch.setattr(limits, "ZMQ_TICK", 2 * TIMEOUT)  # no background checks
     time.sleep(0.5)  # until all have seen it
     for number in range(20):
         alice.send(b"%d" % number)
-        assert alice.recv(timeout=SOON) == b"%d" % number
+        assert alice.recv(timeout=TIMEOUT) == b"%d" % number
     router.close()
-    serving.join(SOON)
+    serving.join(TIMEOUT)
     assert not serving.is_alive()
 
 
-def test_threads_that_only_wait_let_each_other_sleep(router) -> None:
+def test_threads_that_only_wait_let_each_other_sleep(router, monkeypatch) -> None:
+    cpu_times = []
+
+    def measure(call: Callable[..., object], *arguments: object) -> None:
+        # Other tests' threads may be busy in this process. So each thread counts only its own time.
+        call(*arguments)
+        cpu_times.append(time.thread_time())
+
+    monkeypatch.setattr(background, "_run", partial(measure, background._run))
     bound(router)
     threads = [
-        threading.Thread(target=pytest.raises, args=(UsageError, router.recv)) for _ in range(10)
+        threading.Thread(target=measure, args=(pytest.raises, UsageError, router.recv))
+        for _ in range(10)
     ]
     for thread in threads:
         thread.start()
-    time.sleep(0.2)
-    began = time.process_time()
+    until(lambda: len(router._waiting) == len(threads), "all threads wait")
     time.sleep(1.0)
-    assert time.process_time() - began < 0.5
     router.close()
     for thread in threads:
-        thread.join(SOON)
+        thread.join(TIMEOUT)
         assert not thread.is_alive()
+    assert len(cpu_times) == len(threads) + 1
+    assert sum(cpu_times) < 0.5
 
 
 def test_a_thread_that_waits_for_the_lock_times_out(router, monkeypatch) -> None:
-    monkeypatch.setattr(limits, "ZMQ_TICK", 2 * SOON)
+    monkeypatch.setattr(limits, "ZMQ_TICK", 2 * TIMEOUT)
     bound(router)
     waiting = threading.Thread(target=pytest.raises, args=(UsageError, router.recv))
     waiting.start()
     began = time.monotonic()
     with pytest.raises(WaitTimeout):
         router.recv(timeout=0.1)
-    assert time.monotonic() - began < SOON
+    assert time.monotonic() - began < scaled(20)
     router.close()
-    waiting.join(SOON)
+    waiting.join(TIMEOUT)
     assert not waiting.is_alive()
 
 
 @pytest.mark.parametrize("waits", [True, False])
 def test_a_signal_may_close_a_socket(router, waits: bool) -> None:
+    def interrupt() -> None:
+        until(lambda: router._waiting, "the socket waits")
+        os.kill(os.getpid(), signal.SIGUSR1)
+
     bound(router)
+    interrupting = threading.Thread(target=interrupt)
     before = signal.signal(signal.SIGUSR1, lambda *_: router.close())
     try:
         if waits:
-            threading.Timer(0.2, os.kill, (os.getpid(), signal.SIGUSR1)).start()
+            interrupting.start()
         else:
             signal.raise_signal(signal.SIGUSR1)
         with pytest.raises(UsageError, match="closed"):
-            router.recv(timeout=SOON)
+            router.recv(timeout=TIMEOUT)
     finally:
+        if waits:
+            interrupting.join()
         signal.signal(signal.SIGUSR1, before)
     assert router.socket.closed
 
@@ -176,14 +194,14 @@ def test_a_forked_child_cannot_use_its_parents_client(
 ) -> None:
     alice = dealer(echo().address, kind=kind)
     alice.send(b"one")
-    assert alice.recv(timeout=SOON) == b"aliceone"
+    assert alice.recv(timeout=TIMEOUT) == b"aliceone"
     for call in (lambda: alice.send(b"x"), alice.recv, alice.flush):
         said = in_child(call, fork)
         assert said.startswith("UsageError")
         assert str(os.getpid()) in said
     assert in_child(alice.close, fork) == "None"
     alice.send(b"two")  # its parent's session has noticed nothing
-    assert alice.recv(timeout=SOON) == b"alicetwo"
+    assert alice.recv(timeout=TIMEOUT) == b"alicetwo"
     assert alice.sessions == 1
 
 
@@ -191,7 +209,7 @@ def test_a_forked_child_cannot_use_its_parents_client(
 def test_a_forked_child_cannot_use_its_parents_server(fork, router, dealer) -> None:
     alice = dealer(bound(router))
     alice.send(b"one")
-    peer, _ = router.recv(timeout=SOON)
+    peer, _ = router.recv(timeout=TIMEOUT)
     waiting = threading.Thread(target=router.recv)  # has the lock when the child is forked
     waiting.start()
     while not router._lock.locked():
@@ -200,9 +218,9 @@ def test_a_forked_child_cannot_use_its_parents_server(fork, router, dealer) -> N
         assert re.match(f"UsageError.*{os.getpid()}", in_child(call, fork))
     assert in_child(router.close, fork) == "None"
     alice.send(b"two")
-    waiting.join(SOON)
+    waiting.join(TIMEOUT)
     router.send(peer, b"answer")
-    assert alice.recv(timeout=SOON) == b"answer"
+    assert alice.recv(timeout=TIMEOUT) == b"answer"
 
 
 @each_fork
@@ -214,7 +232,7 @@ def test_a_child_makes_sockets_of_its_own(fork, echo, dealer, certificates: Cert
         with TlsReq(client(certificates), server_name="localhost") as alice:
             alice.connect(end.address)
             alice.send(b"child")
-            return alice.recv(timeout=SOON)
+            return alice.recv(timeout=TIMEOUT)
 
     assert in_child(ask, fork) == repr(b"alicechild")
 

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 import tlszmq_example as example
 import zmq.asyncio
-from zmq_kit import SOON, anonymous, bind, raw, server
+from zmq_kit import anonymous, bind, raw, server
 
 import zmq
 from ciphermq.errors import CipherMQError, ConnectionLost, UsageError, WaitTimeout
@@ -20,6 +20,7 @@ from ciphermq.zmq import Timeouts, TlsDealer, TlsReq, client_context
 from ciphermq.zmq.protocol.packet import PacketHeader, PacketKind, parse
 from support.machine.devices import Device
 from support.security.certificates import Certificates
+from support.waiting import TIMEOUT
 
 # --- topologies ----------------------------------------------------------------------------------
 
@@ -52,7 +53,7 @@ def test_either_side_can_start_first_and_either_side_can_bind(
     else:
         alice = of_dealer()
         of_router()
-    assert alice.recv(timeout=SOON) == b"alicehello"
+    assert alice.recv(timeout=TIMEOUT) == b"alicehello"
 
 
 def test_routing_envelopes_survive_intermediate_hops(
@@ -64,8 +65,8 @@ def test_routing_envelopes_survive_intermediate_hops(
         # The plain envelope of a hop before TLS is just parts, and comes back as it was.
         alice.send_multipart([b"\0plain-client", b"", b"question"])
         bob.send(b"x")
-        assert alice.recv_multipart(timeout=SOON)[1:] == [b"\0plain-client", b"", b"question"]
-        assert bob.recv(timeout=SOON) == b"bobx"
+        assert alice.recv_multipart(timeout=TIMEOUT)[1:] == [b"\0plain-client", b"", b"question"]
+        assert bob.recv(timeout=TIMEOUT) == b"bobx"
         lengths = {peer.client: len(peer.envelope) for peer, _ in end.heard}
         assert lengths == {"alice": 3, "bob": 2}
 
@@ -75,10 +76,10 @@ def test_two_sessions_with_one_zeromq_identity_stay_apart(echo, dealer) -> None:
     end = echo()
     alice = dealer(end.address)
     alice.send(b"a")
-    assert alice.recv(timeout=SOON) == b"alicea"
+    assert alice.recv(timeout=TIMEOUT) == b"alicea"
     alice._machine._forget(alice._machine._current)
     alice.send(b"b")
-    assert alice.recv(timeout=SOON) == b"aliceb"
+    assert alice.recv(timeout=TIMEOUT) == b"aliceb"
     first, second = (peer for peer, _ in end.heard)
     assert first is not second
     assert first.envelope == second.envelope
@@ -101,12 +102,12 @@ def test_a_record_lost_or_late_ends_that_session_alone(echo, dealer, fault: str)
         def said() -> str:
             return "\n".join(map(str, [*errors, *(error for _, error in end.ends)]))
 
-        deadline = time.monotonic() + 2 * SOON
+        deadline = time.monotonic() + TIMEOUT
         while len(seen) <= 60 or "lost or reordered" not in said():
             assert time.monotonic() < deadline, said()
             number = b"%d" % len(end.heard)
             bob.send(number)
-            assert bob.recv(timeout=SOON) == b"bob" + number
+            assert bob.recv(timeout=TIMEOUT) == b"bob" + number
             try:
                 alice.send(number)
                 seen.append(int(alice.recv_multipart(timeout=0.2)[1]))
@@ -123,7 +124,7 @@ def test_a_duplicated_message_is_received_once(echo, dealer) -> None:
         alice = dealer(device.address)
         for number in range(100):
             alice.send(b"%d" % number)
-            assert alice.recv(timeout=SOON) == b"alice%d" % number
+            assert alice.recv(timeout=TIMEOUT) == b"alice%d" % number
         assert alice.sessions == 1
         assert device.faults
     assert [int(parts[0]) for _, parts in end.heard] == list(range(100))
@@ -169,7 +170,7 @@ def test_our_client_talks_to_the_examples_server(certificates, dealer, tls_1_2: 
         req = dealer(f"tcp://127.0.0.1:{port}", kind=TlsReq, tls=tls, bare=True)
         for word in (b"hello world!", b"x" * 3000):
             req.send(word)
-            assert req.recv(timeout=SOON) == b"Got it!"
+            assert req.recv(timeout=TIMEOUT) == b"Got it!"
         assert req.tls_version == ("TLSv1.2" if tls_1_2 else "TLSv1.3")
         with pytest.raises(UsageError, match="one part"):
             req.send_multipart([b"two", b"parts"])

@@ -11,6 +11,7 @@ import ssl
 import threading
 
 import zmq
+from support.waiting import TIMEOUT
 
 STEP = 1024
 
@@ -77,7 +78,7 @@ def client(
 ) -> list[bytes]:
     """What the server answers to each of `words`."""
     sock = zmq.Context.instance().socket(zmq.REQ)
-    sock.linger, sock.rcvtimeo = 0, 20_000
+    sock.linger, sock.rcvtimeo = 0, int(TIMEOUT * 1000)
     sock.connect(address)
     tls, answers = TlsZmq(context, server_name=server_name), []
     try:

@@ -18,8 +18,7 @@ from ciphermq.testing.processes import free_port
 from ciphermq.zmq import Peer, TlsDealer, TlsRouter, client_context, server_context
 from ciphermq.zmq.protocol.packet import PacketKind
 from support.security.certificates import Certificates
-
-SOON = 20.0
+from support.waiting import TIMEOUT, until
 
 
 def files(certificates: Certificates, name: str) -> dict[str, Path]:
@@ -48,7 +47,7 @@ def nobody() -> str:
 
 def bind(sock: TlsDealer | TlsRouter, address: str) -> None:
     """Bind the socket as soon as the port's previous owner has released it."""
-    deadline = time.monotonic() + SOON
+    deadline = time.monotonic() + TIMEOUT
     while True:
         try:
             sock.bind(address)
@@ -65,7 +64,7 @@ def has_come(sock: TlsDealer | TlsRouter) -> None:
     The lock keeps its background thread away, because a ZeroMQ socket is not thread-safe.
     """
     with sock._lock:
-        assert sock.socket.poll(int(SOON * 1000))
+        assert sock.socket.poll(int(TIMEOUT * 1000))
 
 
 def here(sock: TlsDealer | TlsRouter) -> Any:
@@ -79,10 +78,10 @@ def here(sock: TlsDealer | TlsRouter) -> Any:
 def met(router: TlsRouter, dealer: TlsDealer) -> Peer:
     """Exchange a message in each direction, and return the router's peer for `dealer`."""
     dealer.send(b"hello")
-    peer, _ = router.recv(timeout=SOON)
+    peer, _ = router.recv(timeout=TIMEOUT)
     router.send(peer, b"hello")
     router.flush()
-    assert dealer.recv(timeout=SOON) == b"hello"
+    assert dealer.recv(timeout=TIMEOUT) == b"hello"
     return peer
 
 
@@ -93,8 +92,7 @@ def quiet(router: TlsRouter, dealer: TlsDealer) -> None:
         speakers = [dealer._machine._current, *(peer.speaker for peer in router.peers)]
         return sum(speaker.session.untaken for speaker in speakers if speaker is not None)
 
-    while untaken():
-        time.sleep(0.01)
+    until(lambda: not untaken(), "all messages are acknowledged")
 
 
 class Clock:
@@ -146,7 +144,7 @@ class Echo:
 
     def why(self, part: str) -> str:
         """The reason of a session's end that has `part` in it, once there is one."""
-        deadline = time.monotonic() + SOON
+        deadline = time.monotonic() + TIMEOUT
         while time.monotonic() < deadline:
             for _, error in list(self.ends):
                 if error is not None and part in str(error):
@@ -175,7 +173,7 @@ def anonymous(certificates: Certificates) -> ssl.SSLContext:
 
 def handshake(router: TlsRouter, dealer: TlsDealer) -> tuple[Peer, list[bytes]]:
     """Drive both sockets until the dealer's first message arrives; return its peer and parts."""
-    deadline = time.monotonic() + SOON
+    deadline = time.monotonic() + TIMEOUT
     while time.monotonic() < deadline:
         dealer.flush()
         with contextlib.suppress(WaitTimeout):
@@ -188,6 +186,6 @@ def handshake(router: TlsRouter, dealer: TlsDealer) -> tuple[Peer, list[bytes]]:
 def raw(end: Echo, kind: int = zmq.DEALER) -> zmq.Socket[bytes]:
     """A socket without TLS that is connected to `end`."""
     sock = zmq.Context.instance().socket(kind)
-    sock.linger, sock.rcvtimeo = 0, int(SOON * 1000)
+    sock.linger, sock.rcvtimeo = 0, int(TIMEOUT * 1000)
     sock.connect(end.address)
     return sock
