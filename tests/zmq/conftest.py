@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import ssl
+import threading
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
@@ -16,11 +17,20 @@ from zmq_kit import server as server_tls
 from ciphermq.zmq import TlsDealer
 from ciphermq.zmq.sockets import socket_io
 from support.security.certificates import Certificates
+from support.waiting import until
 
 
 def pytest_asyncio_loop_factories() -> dict[str, Callable[[], asyncio.AbstractEventLoop]]:
     """Servers run on uvloop; the client's synchronous face and its users may be on asyncio's."""
     return {"uvloop": uvloop.new_event_loop, "asyncio": asyncio.new_event_loop}
+
+
+@pytest.fixture(autouse=True)
+def ended_threads() -> Iterator[None]:
+    """Wait for the threads that end by themselves, shortly after their sockets are closed."""
+    yield
+    names = {"ciphermq zmq look-up", "ciphermq zmq closer"}
+    until(lambda: names.isdisjoint(each.name for each in threading.enumerate()), "the threads end")
 
 
 @pytest.fixture
