@@ -34,11 +34,15 @@ from ciphermq.client.outbox.relay import (
 from ciphermq.database.connection import OwnConnection
 from ciphermq.database.operations import query
 from ciphermq.testing import TemporaryBroker
+from support.queues.periodic_jobs import no_periodic_jobs
 from support.queues.services import Order, billing_service, place
 from support.sql.databases import Database, url_of
 from support.sql.outboxes import AnyOutbox
 from support.sql.postgres import PASSWORD, Postgres, required_binaries
 from support.waiting import TIMEOUT, until
+
+__all__ = ["no_periodic_jobs"]
+
 
 pytestmark = pytest.mark.extended
 
@@ -333,8 +337,8 @@ def rows_read(node, table):
     return own * is_scan + sum(rows_read(child, table) for child in node.get("Plans", ()))
 
 
-def test_a_receipt_searches_only_the_key_of_its_own_subscriber(explaining, monkeypatch):
-    monkeypatch.setattr(relay_keys, "OUTBOX_KEY_CHECK", 1e5)
+@pytest.mark.usefixtures("no_periodic_jobs")
+def test_a_receipt_searches_only_the_key_of_its_own_subscriber(explaining):
     database, bookings = explaining, 5
     service, may_handle = billing_service(), threading.Event()
 

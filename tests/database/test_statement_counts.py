@@ -17,9 +17,9 @@ import pytest
 
 from ciphermq import Client, PostgresInbox, PostgresOutbox, Receipts
 from ciphermq._common.clock import now_ms
-from ciphermq.client.outbox import capacity, outcomes, polling
-from ciphermq.client.outbox.postgres import old_snapshots, postgres_tables
-from ciphermq.client.outbox.relay import overdue, relay_keys, row_reader
+from ciphermq.client.outbox import outcomes, polling
+from ciphermq.client.outbox.postgres import postgres_tables
+from ciphermq.client.outbox.relay import overdue, row_reader
 from ciphermq.client.outbox.relay.relay_operations import OutboxTables
 from ciphermq.client.outbox.relay.sealed_batches import BatchToStore, SealedRow
 from ciphermq.client.outbox.resending import Evidence
@@ -32,12 +32,16 @@ from ciphermq.errors import NoReceipt, UsageError
 from ciphermq.protocol import body, ids
 from ciphermq.protocol.receipt import ranges_of
 from support.queues.deployment import Deployment
+from support.queues.periodic_jobs import no_periodic_jobs
 from support.sql.databases import DRIVERS, Database, application, url_of
 from support.sql.outboxes import AnyOutbox
 from support.sql.postgres import pgbouncer
 from support.waiting import TIMEOUT, until_async
 
-pytestmark = pytest.mark.extended
+__all__ = ["no_periodic_jobs"]
+
+
+pytestmark = [pytest.mark.extended, pytest.mark.usefixtures("no_periodic_jobs")]
 
 
 class Wire:
@@ -84,12 +88,7 @@ class Wire:
 
 
 @pytest.fixture
-def wire(database: Database, monkeypatch: pytest.MonkeyPatch) -> Iterator[Wire]:
-    # Nothing that is due by the clock is to be counted.
-    monkeypatch.setattr(postgres_tables, "OUTBOX_LEASE", 1e5)
-    monkeypatch.setattr(old_snapshots, "OUTBOX_SNAPSHOT_CHECK", 1e5)
-    monkeypatch.setattr(relay_keys, "OUTBOX_KEY_CHECK", 1e5)
-    monkeypatch.setattr(capacity, "_COUNT_AFTER_MS", 10**8)
+def wire(database: Database) -> Iterator[Wire]:
     with socket.create_server(("127.0.0.1", 0)) as listener:
         yield Wire(database, listener)
         listener.shutdown(socket.SHUT_RDWR)
@@ -220,7 +219,6 @@ async def test_a_confirm_shares_the_next_messages_commit(
     alice: Client, bob: Client, database: Database, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(polling, "OUTBOX_POLL", 1e5)
-    monkeypatch.setattr(postgres_tables, "OUTBOX_LEASE", 1e5)
     fences = []
     with ExitStack() as stack:
         box = AnyOutbox(stack, database.url, alice.identity)

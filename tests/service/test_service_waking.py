@@ -11,16 +11,18 @@ import pytest
 
 from ciphermq import Service
 from ciphermq.client.outbox import polling
-from ciphermq.client.outbox.postgres import postgres_tables
 from ciphermq.client.outbox.postgres.postgres_waking import CHANNEL
 from ciphermq.client.outbox.relay.relay import Relay
-from ciphermq.client.outbox.relay.relay_receipts import ReceiptTracker
 from service.helpers.handler_stacks import Stack
+from support.queues.periodic_jobs import no_periodic_jobs
 from support.queues.services import Order, bill, billing_service, place
 from support.sql.databases import url_of
 from support.sql.postgres import pgbouncer
 from support.sql.sleeping_relay import sleepers
 from support.waiting import until
+
+__all__ = ["no_periodic_jobs"]
+
 
 pytestmark = pytest.mark.extended
 
@@ -28,7 +30,7 @@ FOREVER = 1e5
 
 
 @pytest.fixture
-def sleeping(monkeypatch):
+def sleeping(no_periodic_jobs, monkeypatch):
     """The active relays that sleep. No timer of theirs ends that, unless they have just sealed."""
     relays, pause = set(), Relay._pause
 
@@ -40,8 +42,6 @@ def sleeping(monkeypatch):
             relays.discard(relay._context.name)
 
     monkeypatch.setattr(Relay, "_pause", noted)
-    monkeypatch.setattr(ReceiptTracker, "interval", FOREVER)
-    monkeypatch.setattr(postgres_tables, "OUTBOX_LEASE", FOREVER)
     return relays
 
 

@@ -10,15 +10,18 @@ import pytest
 
 from ciphermq import Outbox
 from ciphermq.client.outbox import polling
-from ciphermq.client.outbox.relay.relay_receipts import ReceiptTracker
 from ciphermq.client.outbox.sqlite.sqlite_tables import SqliteRelayDatabase
+from support.queues.periodic_jobs import no_periodic_jobs
 from support.waiting import until_async
+
+__all__ = ["no_periodic_jobs"]
+
 
 FOREVER = 1e5
 
 
 @pytest.fixture
-def polls(monkeypatch):
+def polls(no_periodic_jobs, monkeypatch):
     """Count the polls, and stop the rounds that an idle relay does on a timer."""
     counted = []
     poll = SqliteRelayDatabase._poll
@@ -30,7 +33,6 @@ def polls(monkeypatch):
     monkeypatch.setattr(SqliteRelayDatabase, "_poll", count)
     monkeypatch.setattr(polling, "OUTBOX_POLL", 0.01)
     monkeypatch.setattr(polling, "OUTBOX_SLEEP", FOREVER)
-    monkeypatch.setattr(ReceiptTracker, "interval", FOREVER)
     return counted
 
 
