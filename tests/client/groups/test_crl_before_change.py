@@ -123,6 +123,7 @@ async def test_a_missing_file_of_crls_starts_no_maintenance(
     assert not starts
 
 
+@pytest.mark.usefixtures("virtual_time")
 async def test_a_broker_that_keeps_sending_crls_does_not_hold_up_a_removal(
     alice: Client, bob: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
