@@ -19,8 +19,8 @@ from ciphermq.service.attempt_counts import CrashIsolation, MessageHistory
 from ciphermq.service.backoff import HandlerBackoff
 from ciphermq.service.calls import worker
 from ciphermq.testing import InlineBroker
-from support.queues.services import Order, bill, billing_service, invoices, place
-from support.waiting import until
+from support.queues.services import Order, bill, billing_service, invoices, place, time_out
+from support.waiting import TIMEOUT, scaled, until
 
 HOUR = 3600
 
@@ -185,13 +185,14 @@ def test_a_reminder_whose_first_call_never_finishes_runs_again_and_is_counted(
         query = "SELECT failures, unfinished FROM ciphermq_service_attempts"
         counts.extend(await asyncio.to_thread(database.rows, query))
         if len(counts) == 1:
+            time_out(service)
             await asyncio.Event().wait()
 
     async def remind_in_transaction(order: Order, db):
         await remind(order)
 
     register = service.handler(
-        senders="billing", transaction=transaction, timeout=0.3, backoff=lambda _: HOUR
+        senders="billing", transaction=transaction, timeout=TIMEOUT, backoff=lambda _: HOUR
     )
     register(remind_in_transaction if transaction else remind)
     broker.run(service, database=database.url)
@@ -205,7 +206,7 @@ def test_a_reminder_whose_first_call_never_finishes_runs_again_and_is_counted(
 @pytest.mark.extended
 @pytest.mark.parametrize("transaction", [True, False])
 def test_only_a_message_from_before_a_restart_is_spared_the_backoff_of_its_first_recorded_call(
-    transaction, database, broker, shop
+    transaction, database, broker, shop, monkeypatch
 ):
     service, calls = billing_service(), []
 
@@ -214,6 +215,7 @@ def test_only_a_message_from_before_a_restart_is_spared_the_backoff_of_its_first
         # The first call of the later order is not recorded, so its second call is the first one
         # on record.
         if calls.count(order.id) <= order.id:
+            time_out(service)
             await asyncio.Event().wait()
 
     async def handle_in_transaction(order: Order, db):
@@ -225,8 +227,11 @@ def test_only_a_message_from_before_a_restart_is_spared_the_backoff_of_its_first
         )
         return database.rows(query)
 
+    # A recorded call may still succeed until its timeout has really passed, and only then is its
+    # pause stored. So this handler can't have `TIMEOUT`, and the message must return often.
+    monkeypatch.setattr("ciphermq._common.limits.NACK_BACKOFF_MAX", 0.2)
     register = service.handler(
-        senders="shop", transaction=transaction, timeout=0.3, backoff=lambda _: HOUR
+        senders="shop", transaction=transaction, timeout=scaled(3), backoff=lambda _: HOUR
     )
     register(handle_in_transaction if transaction else handle)
     place(shop, 1)

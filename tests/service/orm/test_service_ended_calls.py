@@ -26,7 +26,7 @@ from ciphermq import Requeue, Service
 from ciphermq.client.receiving.calls.deadline import CallDeadline
 from ciphermq.service import runner
 from ciphermq.service.orm import call_locks
-from support.queues.services import count_of
+from support.queues.services import count_of, time_out
 from support.sql.databases import django_connection
 from support.waiting import scaled, until
 
@@ -339,12 +339,12 @@ def test_a_lock_in_a_handlers_variables_ends_with_its_call(
         "async session": (async_session, {"transaction": False}),
         "driver's cursor": (drivers_cursor, {}),
     }[holder]
-    if ending == "timeout":
-        options["timeout"] = 0.3
     service.handler(senders="billing", backoff=lambda _: 600, **options)(function)
     broker.run(service, database=stack.database)
     send(service, {})
     until(locked.is_set)
+    if ending == "timeout":
+        time_out(service)
     run(file, "INSERT INTO copies VALUES (0)")
     assert run(file, "SELECT number FROM copies") == [0]
     if ending == "return":

@@ -19,10 +19,10 @@ from ciphermq.database.login import PASSWORD_COMMAND
 from ciphermq.errors import StoreError, UsageError
 from ciphermq.protocol import ids
 from service.helpers.handler_stacks import Stack
-from support.queues.services import Order, bill, billing_service, invoices, place
+from support.queues.services import Order, bill, billing_service, invoices, place, time_out
 from support.sql.databases import url_of
 from support.sql.postgres import PASSWORD, USER, pgbouncer
-from support.waiting import until
+from support.waiting import TIMEOUT, until
 
 pytestmark = pytest.mark.extended
 
@@ -318,11 +318,12 @@ async def test_tasks_that_outlive_a_failed_call_get_no_other_messages_connection
 def test_a_timeout_on_sqlite_spares_the_services_own_statements(file, broker, shop):
     service, cursors = billing_service(), []
 
-    @service.handler(senders="shop", timeout=1)
+    @service.handler(senders="shop", timeout=TIMEOUT)
     def handle(order: Order, db, message):
         if not cursors:
             cursors.append(db.execute("SELECT 1 UNION ALL SELECT 2 UNION ALL SELECT 3"))
             cursors[0].fetchone()
+            time_out(service)
             until(lambda: message.settled)
         bill(order, db)
 

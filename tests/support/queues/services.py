@@ -44,6 +44,23 @@ def dead_letters(broker: TemporaryBroker) -> list[tuple[str, str]]:
             return [(each.dead.reason, each.dead.detail) for each in letters]
 
 
+def time_out(service: Service) -> None:
+    """Use up the timeout of the service's one running call, as if that much time had passed.
+
+    On a busy machine, a short timeout can expire before the handler has reached the point that the
+    test is about, or can end a call that should succeed. So give the handler a long timeout, and
+    call this function at that point. The start that the database has recorded does not change.
+    """
+    ((scheduler, call),) = [
+        (scheduler, call)
+        for worker in service._runner._workers
+        for scheduler in worker._schedulers
+        for call in scheduler._running_calls()
+    ]
+    call.deadline.restart(after=-scheduler.timeout)
+    scheduler._timer.check_soon()
+
+
 def count_of(service: Service, series: str) -> float:
     """The value of a running service's metric, named without its prefix and with its labels."""
     lines = service._runner.metrics.page(ready=True).decode().splitlines()
