@@ -74,10 +74,13 @@ def test_a_service_waits_for_the_broker_serves_probes_and_ends_on_sigterm(
         (message_id,) = place(shop, 1)
         until(lambda: shop.state(message_id).status == "done")
         until(lambda: get("/health/ready").status_code == 200)
-        metrics = get("/metrics").text
-        assert 'ciphermq_service_handled_messages_total{queue="billing"} 1.0' in metrics
-        assert "ciphermq_service_handler_seconds_count 1.0" in metrics
-        assert "ciphermq_outbox_relay_ready 1.0" in metrics
+        # The receipt can leave as soon as the transaction commits, and the call is counted later.
+        samples = {
+            'ciphermq_service_handled_messages_total{queue="billing"} 1.0',
+            "ciphermq_service_handler_seconds_count 1.0",
+        }
+        until(lambda: samples <= set(get("/metrics").text.splitlines()))
+        assert "ciphermq_outbox_relay_ready 1.0" in get("/metrics").text
         process.terminate()
         assert "the service has stopped" in process.stderr.read()
         assert process.wait() == 0
