@@ -1,64 +1,81 @@
-"""Before uWSGI forks without hooks, a call waits for the process's other threads."""
+"""Our threads start under the real uWSGI, except in a process that will fork without hooks."""
 
+import os
+import signal
 import subprocess
 import sys
 from contextlib import suppress
 
 import pytest
 
-from ciphermq._common.process import uwsgi
-from ciphermq.client.sync.loop import called, running_loop
+from support.waiting import until
 
-# A process of its own has no threads of other tests. The busy thread hashes without the
-# interpreter's lock, and its CPU time is hidden, as if an overloaded machine gave it no core.
-PROGRAM = """
-import hashlib, sys, threading, time
-from ciphermq._common.process import uwsgi
+pytestmark = pytest.mark.extended
 
-uwsgi.will_fork_without_hooks = lambda: True
-uwsgi._cpu_time_of_other_threads = lambda: 0.0
-uwsgi._MOST_CHECKS = 3
-sleeps, sleep = [], time.sleep
-uwsgi.clock.source.sleep = lambda seconds: (sleeps.append(seconds), sleep(seconds))
-if sys.argv[1] == "busy":
-    work = ("sha256", b"", b"", 10**9)
-    threading.Thread(target=hashlib.pbkdf2_hmac, args=work, daemon=True).start()
-uwsgi.wait_for_idle_threads()
-print(len(sleeps))
+UWSGI = "import pyuwsgi, sys; pyuwsgi.run(sys.argv[1:])"
+
+APPLICATION = """
+import os, uwsgi
+from ciphermq._common.process import threads
+from ciphermq.errors import UsageError
+
+def report(when):
+    outcomes = set()
+    for start in (
+        lambda: threads.Thread().start(),
+        lambda: threads.shared.submit(int).result(),
+        lambda: threads.standard_pool(1, "test").submit(int).result(),
+    ):
+        try:
+            start()
+            outcomes.add("started")
+        except UsageError as error:
+            is_clean = not threads.shared._workers.get().under_way
+            outcomes.add("refused" if is_clean and "lazy-apps = true" in str(error) else "wrong")
+    open(f"{when}-{os.getpid()}.{'+'.join(outcomes)}", "w").close()
+
+report("import")
+uwsgi.post_fork_hook = lambda: report("child")
+application = lambda environ, start_response: []
 """
 
-
-def checks(other_thread: str) -> int:
-    command = [sys.executable, "-c", PROGRAM, other_thread]
-    return int(subprocess.run(command, check=True, capture_output=True, timeout=60).stdout)
-
-
-def test_a_thread_that_waits_for_a_core_is_not_taken_for_idle():
-    assert checks("busy") == 3
-    assert checks("none") == 1
+HOOKS = "py-call-uwsgi-fork-hooks"
 
 
 @pytest.mark.parametrize(
-    "hand_over",
+    ("settings", "imports", "children"),
     [
-        pytest.param(lambda loop: loop.run(called(int)), id="run"),
-        pytest.param(lambda loop: loop.run(called(int, "no number")), id="failing run"),
-        pytest.param(lambda loop: loop.start(called(int)), id="start"),
-        pytest.param(lambda loop: loop.call(int), id="call"),
+        ("master = true", ["refused"], 1),
+        ("processes = 2", ["refused"], 2),
+        ("processes = 1", ["started"], 1),
+        ("master = true, lazy-apps = false", ["refused"], 1),
+        ("master = true, lazy-apps = true, processes = 2", ["started"] * 2, 0),
+        (f"master = true, {HOOKS} = true", ["started"], 1),
+        (f"master = true, {HOOKS} = true, {HOOKS} = Off", ["refused"], 1),
+        ("mules = 1, spooler = %d", ["refused"], 3),
+        (f"spooler = %d, {HOOKS} = true", ["refused"], 2),
     ],
+    ids=lambda value: value if isinstance(value, str) else "",
 )
-def test_every_call_of_a_long_import_waits(hand_over):
-    loop, checks, has_waited = running_loop(), [], []
-    with pytest.MonkeyPatch.context() as in_master:
-        in_master.setattr(uwsgi, "will_fork_without_hooks", lambda: True)
-        in_master.setattr(uwsgi, "_QUIET", 1e-6)
-        in_master.setattr(uwsgi, "_ANSWER_WAIT", 0.0)
-        in_master.setattr(uwsgi, "_cpu_time_of_other_threads", lambda: 0.0)
-        in_master.setattr(uwsgi, "_is_another_thread_runnable", lambda: checks.append(None))
-        for _ in range(300):
-            checks.clear()
-            with suppress(ValueError):
-                hand_over(loop)
-            has_waited.append(bool(checks))
-    loop.stop()
-    assert has_waited == [True] * 300
+def test_only_a_process_that_will_fork_without_hooks_refuses(settings, imports, children, tmp_path):
+    (tmp_path / "web.py").write_text(APPLICATION)
+    lines = ["[uwsgi]", "socket = socket", "module = web", "need-app = true", *settings.split(", ")]
+    (tmp_path / "web.ini").write_text("\n".join(lines) + "\n")
+
+    def outcomes(when: str) -> list[str]:
+        return [path.suffix[1:] for path in tmp_path.glob(f"{when}-*")]
+
+    def have_all_reported() -> bool:
+        assert server.poll() is None
+        return len(outcomes("import")) == len(imports) and len(outcomes("child")) == children
+
+    command = [sys.executable, "-c", UWSGI, "--ini", "web.ini"]
+    server = subprocess.Popen(command, cwd=tmp_path, start_new_session=True)
+    try:
+        until(have_all_reported, "the reports of uWSGI's processes")
+    finally:
+        with suppress(ProcessLookupError):
+            os.killpg(server.pid, signal.SIGKILL)
+        server.wait()
+    assert outcomes("import") == imports
+    assert outcomes("child") == ["started"] * children

@@ -10,14 +10,16 @@ from concurrent.futures import ThreadPoolExecutor
 import httpx
 import pytest
 from celery_apps import Application, application
-from kombu_connections import SOON, wait_until
 
 from ciphermq.testing.processes import free_port
 from support.queues.background import background_broker
 from support.queues.broker import Broker
 from support.queues.deployment import Deployment
+from support.waiting import TIMEOUT, until
 
 pytestmark = pytest.mark.extended
+
+PRELUDE = f"TIMEOUT = {TIMEOUT}"
 
 DJANGO = """
 import os
@@ -34,12 +36,12 @@ settings.configure(
     SECRET_KEY="test",
     DATABASES={"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": ":memory:"}},
 )
-add.delay(0, 0).get(timeout=60)  # with --preload, the workers are forked from a connected process
+add.delay(0, 0).get(timeout=TIMEOUT)  # with --preload, gunicorn forks a connected process
 
 
 def view(request, number):
     connection.cursor().execute("SELECT 1")  # refused where an event loop seems to run
-    return JsonResponse({"sum": add.delay(number, 1).get(timeout=60)})
+    return JsonResponse({"sum": add.delay(number, 1).get(timeout=TIMEOUT)})
 
 
 urlpatterns = [path("add/<int:number>", view)]
@@ -57,15 +59,19 @@ application = FastAPI()
 @application.get("/add/{number}")
 async def view(number: int):
     add.apply_async((0, 0), ignore_result=True)  # in the event loop, as many programs do
-    return {"sum": await run_in_threadpool(lambda: add.delay(number, 1).get(timeout=60))}
+    return {"sum": await run_in_threadpool(lambda: add.delay(number, 1).get(timeout=TIMEOUT))}
 """
 
 FORKED = """
 import os, time
+from ciphermq.errors import UsageError
 from tasks import add, app
 
 app.conf.result_backend_thread_safe = os.path.exists("thread-safe")
-assert add.delay(0, 0).get(timeout=60) == 0  # in the master, before it forks
+try:
+    assert add.delay(0, 0).get(timeout=TIMEOUT) == 0  # in the master, unless the app is lazy
+except UsageError as error:
+    print("refused:", error, flush=True)
 
 
 def application(environ, start_response):
@@ -76,7 +82,7 @@ def application(environ, start_response):
     number = int(environ["PATH_INFO"][1:])
     results = [(add.s(number, 1) | add.s(1)).delay(), *(add.delay(number, n) for n in range(4))]
     start_response("200 OK", [])
-    return [str([result.get(timeout=30) - number for result in results]).encode()]
+    return [str([result.get(timeout=TIMEOUT) - number for result in results]).encode()]
 """
 
 UWSGI = "import sys, pyuwsgi; pyuwsgi.run(sys.argv[1:])"
@@ -100,9 +106,9 @@ def shop(
 ) -> Iterator[Application]:
     url = f"{broker.url}/web?identity={deployment.identity('shop')}"
     with application(tmp_path_factory.mktemp("web"), url) as made:
-        (made.directory / "with_django.py").write_text(DJANGO)
-        (made.directory / "with_fastapi.py").write_text(FASTAPI)
-        (made.directory / "forked.py").write_text(FORKED)
+        (made.directory / "with_django.py").write_text(PRELUDE + DJANGO)
+        (made.directory / "with_fastapi.py").write_text(PRELUDE + FASTAPI)
+        (made.directory / "forked.py").write_text(PRELUDE + FORKED)
         (made.directory / "run_uwsgi.py").write_text(UWSGI)
         made.worker("worker", "-P", "solo", "--without-mingle")
         yield made
@@ -120,7 +126,7 @@ def test_every_request_gets_its_result(
     shop: Application, broker: Broker, module: str, options: str
 ) -> None:
     address, sessions = f"127.0.0.1:{free_port()}", broker.server.context.sessions
-    words = ["--bind", address, "--timeout", "120", *options.split(), f"{module}:application"]
+    words = ["--bind", address, "--timeout", "0", *options.split(), f"{module}:application"]
     server = shop.start("web", "gunicorn", *words)
     shop.wait_for("web", "Listening at")
 
@@ -129,23 +135,28 @@ def test_every_request_gets_its_result(
         assert answer.is_success, shop.log("web")
         return answer.json()["sum"]
 
-    with httpx.Client(timeout=SOON, trust_env=False) as http, ThreadPoolExecutor(8) as pool:
+    with httpx.Client(timeout=TIMEOUT, trust_env=False) as http, ThreadPoolExecutor(8) as pool:
         assert list(pool.map(request, range(24))) == list(range(1, 25))
     # Celery's worker, gunicorn's, and with --preload gunicorn itself.
     assert len(sessions) == 2 + ("--preload" in options)
     server.terminate()
     shop.check_clean_end("web", server)
-    wait_until(lambda: len(sessions) == 1)
+    until(lambda: len(sessions) == 1)
 
 
-@pytest.mark.parametrize("thread_safe", [False, True], ids=["by-default", "thread-safe-backend"])
+ON_GUNICORN = "gunicorn --preload --workers 3 --timeout 0 --bind {} forked:application"
+ON_UWSGI = "run_uwsgi --master --processes 3 --need-app --module forked --http-socket {}"
+
+
 @pytest.mark.parametrize(
-    "command",
+    ("command", "thread_safe"),
     [
-        "gunicorn --preload --workers 3 --timeout 120 --bind {} forked:application",
-        "run_uwsgi --master --processes 3 --need-app --module forked --http-socket {}",
+        pytest.param(ON_GUNICORN, False, id="gunicorn-by-default"),
+        pytest.param(ON_GUNICORN, True, id="gunicorn-thread-safe-backend"),
+        pytest.param(ON_UWSGI, False, id="uwsgi-by-default"),
+        pytest.param(ON_UWSGI, True, id="uwsgi-thread-safe-backend"),
+        pytest.param(f"{ON_UWSGI} --lazy-apps", False, id="uwsgi-lazy-apps"),
     ],
-    ids=["gunicorn", "uwsgi"],
 )
 def test_each_forked_process_gets_its_own_results_after_the_master_has_called_a_task(
     shop: Application, broker: Broker, command: str, thread_safe: bool
@@ -158,16 +169,17 @@ def test_each_forked_process_gets_its_own_results_after_the_master_has_called_a_
     shop.wait_for("web", "Listening at" if "gunicorn" in command else "spawned uWSGI worker 3")
 
     def request(number: int) -> object:
-        answer = httpx.get(f"http://{address}/{number}", timeout=SOON, trust_env=False)
+        answer = httpx.get(f"http://{address}/{number}", timeout=TIMEOUT, trust_env=False)
         assert answer.is_success, shop.log("web")
         return answer.json()
 
     try:
         with ThreadPoolExecutor(3) as pool:
             assert list(pool.map(request, [100, 200, 300])) == [[2, 0, 1, 2, 3]] * 3
+        assert ("lazy-apps = true" in shop.log("web")) == (command == ON_UWSGI)
         server.send_signal(signal.SIGINT if "uwsgi" in command else signal.SIGTERM)
-        assert server.wait(SOON) == 0, shop.log("web")
+        assert server.wait(TIMEOUT) == 0, shop.log("web")
     finally:
         if server.poll() is None:
             os.killpg(server.pid, signal.SIGKILL)
-    wait_until(lambda: len(sessions) == 1)
+    until(lambda: len(sessions) == 1)

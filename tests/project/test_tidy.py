@@ -100,7 +100,7 @@ def test_no_error_passes_for_a_missing_file() -> None:
 
 def test_no_error_passes_for_an_empty_directory() -> None:
     # These modules search /proc, the package or a demo's sample files, and no user's data.
-    exempt = ("demo/run.py", "_common/extensions.py", "process/uwsgi.py", "/testing/")
+    exempt = ("demo/run.py", "_common/extensions.py", "/testing/")
     paths = [path for path in modules() if not any(each in place(path) for each in exempt)]
     assert lines_with(r"\.r?glob\(", paths) == []
     # `ciphermq dev` only looks for a reason to restart.

@@ -12,6 +12,7 @@ from typing import NamedTuple
 
 from ciphermq._common import limits
 from ciphermq._common.clock import SteadyClock, now_ms
+from ciphermq._common.process import uwsgi
 from ciphermq._common.telemetry import OutageLog, get_logger
 from ciphermq.amqp.expiry import ExpiryWatch
 from ciphermq.amqp.records import BrokerRecords, FolderRecords, RecordSource, source_of
@@ -173,6 +174,10 @@ class Directory:
                 self._record_outage.end()
 
     def _install_crls(self) -> None:
+        if isinstance(self._source, BrokerRecords):
+            # Asking a broker needs a thread. If a refusal passed for an outage, uWSGI's workers
+            # would inherit a cache that counts as refreshed, and would fetch no CRLs for minutes.
+            uwsgi.check_thread_start()
         try:
             found = self._source.revocation_lists()
         except CipherMQError as error:

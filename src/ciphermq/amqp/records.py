@@ -17,13 +17,13 @@ import urllib.error
 import urllib.parse
 import urllib.request
 from collections.abc import Awaitable, Callable, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, Protocol
 
 from ciphermq._common import disk, file_names, limits, system, textfile
 from ciphermq._common.presence import exists, is_dir
+from ciphermq._common.process import threads
 from ciphermq._common.telemetry import get_logger
 from ciphermq.amqp.record_choice import choose_group_record, choose_key_record
 from ciphermq.client.connecting import connect
@@ -222,7 +222,7 @@ class BrokerRecords:
 
         # Run in a separate thread, because the caller's thread may already have a running event
         # loop.
-        with ThreadPoolExecutor(1) as thread:
+        with threads.standard_pool(1, "ciphermq records") as thread:
             return thread.submit(asyncio.run, connected()).result()
 
 

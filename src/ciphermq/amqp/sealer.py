@@ -17,6 +17,7 @@ from typing import Any, Final, NamedTuple
 
 from ciphermq._common import limits
 from ciphermq._common.clock import now_ms
+from ciphermq._common.process import threads
 from ciphermq._common.process.process_mark import PerProcess
 from ciphermq._common.telemetry import OutageLog, get_logger
 from ciphermq.amqp import format as amqp_format
@@ -293,7 +294,7 @@ class AmqpSealer:
         renewal = self._renewal.get()
         if renewal.thread is None and time.monotonic() > renewal.next_attempt:
             renewal.next_attempt = time.monotonic() + AMQP_REFRESH
-            renewal.thread = threading.Thread(target=self._renew_in_background, daemon=True)
+            renewal.thread = threads.Thread(target=self._renew_in_background, daemon=True)
             renewal.thread.start()
 
     def _renew_in_background(self) -> None:

@@ -111,14 +111,14 @@ class OwnConnection:
 
     def run[T](self, operation: Operation[T]) -> T:
         """Run `operation` in a transaction of its own, and wait for its commit."""
-        return _result_of(self._submit(operation))
+        return self._submit(operation).result()
 
     def run_next[T](self, operation: Operation[T]) -> T:
         """Do what `run` does, ahead of all the operations that are waiting for the connection."""
         with self._slot.get().lock:
             session = self._started()
             answer = session.submit(session.transact(operation, self._timeout, is_urgent=True))
-        return _result_of(answer)
+        return answer.result()
 
     def start[T](self, operation: Operation[T], *, lock_wait_ms: int) -> Future[T]:
         """Start a `run` without waiting for it. A statement fails if it waits for a lock for
@@ -139,7 +139,7 @@ class OwnConnection:
 
     def read[T](self, operation: Operation[T]) -> T:
         """Run an operation that changes and locks nothing."""
-        return _result_of(self._submit(operation, reading=True))
+        return self._submit(operation, reading=True).result()
 
     async def read_async[T](self, operation: Operation[T]) -> T:
         """Do what `read` does, without blocking the event loop."""
@@ -191,7 +191,7 @@ class OwnConnection:
             session = self._started()
             creation = session.transact(session.create_tables(), DATABASE_MIGRATION, creating=True)
             answer = session.submit(creation)
-        _result_of(answer)
+        answer.result()
 
     def first_schema(self) -> str | None:
         """Return the schema in which `create_tables` would create the tables."""
@@ -226,7 +226,6 @@ class OwnConnection:
             session, slot.session = slot.session, None
         if session is not None:
             session.end()
-            uwsgi.wait_for_idle_threads()
 
     @property
     def _session(self) -> _DatabaseSession | None:
@@ -245,13 +244,6 @@ class OwnConnection:
         with self._slot.get().lock:
             session = self._started()
             return session.submit(session.transact(operation, self._timeout, creating, reading))
-
-
-def _result_of[T](answer: Future[T]) -> T:
-    try:
-        return answer.result()
-    finally:
-        uwsgi.wait_for_idle_threads()
 
 
 class _SessionSlot:
@@ -303,6 +295,7 @@ class _DatabaseSession:
         """Operations wait for this lock before they wait for `_lock`, which guards the connection.
         An urgent operation skips this lock, and so overtakes the others.
         """
+        uwsgi.check_thread_start()  # a later refusal would leave the new loop open
         self._loop = greenlets.new_event_loop()
         threads.Thread(target=self._serve, name="ciphermq database", daemon=True).start()
         self.end = weakref.finalize(owner, self._end_soon)

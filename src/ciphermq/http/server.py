@@ -21,6 +21,7 @@ import msgspec
 
 from ciphermq._common import limits, system
 from ciphermq._common.process import forking
+from ciphermq._common.process.threads import in_thread
 from ciphermq._common.telemetry import get_logger
 from ciphermq.audit.trail import AuditTrail, NoTrail
 from ciphermq.errors import ListenFailed
@@ -131,8 +132,12 @@ class HttpServer:
     async def start(self) -> None:
         """Start to listen. Raises `ListenFailed` if that is not possible."""
         try:
-            found = await asyncio.get_running_loop().getaddrinfo(
-                self.host or None, self._port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE
+            found = await in_thread(
+                socket.getaddrinfo,
+                self.host or None,
+                self._port,
+                type=socket.SOCK_STREAM,
+                flags=socket.AI_PASSIVE,
             )
             self._sockets = _listen({where: family for family, _, _, _, where in found})
         except OSError as error:

@@ -2,9 +2,10 @@
 
 Celery names a result queue after the process and the thread, and keeps that name and the queue's
 consumer in a `threading.local`. A forked child inherits both. So if a web server's master has
-called a task, as it can with gunicorn's ``--preload`` or under uWSGI, the master and all workers
-share one queue, and take each other's results. Celery resets nothing after such a fork, and uWSGI
-runs no fork hooks. So we replace that `threading.local` with one for each process.
+called a task, as it can with gunicorn's ``--preload``, the master and all workers share one queue,
+and take each other's results. Under uWSGI, even a call that we have refused in the master names the
+queue. Celery resets nothing after such a fork, and uWSGI runs no fork hooks. So we replace that
+`threading.local` with one for each process.
 """
 
 from __future__ import annotations

@@ -20,7 +20,7 @@ from ciphermq._common.task_set import TaskSet
 from ciphermq._common.telemetry import get_logger
 from ciphermq.client.receiving.messages import Message
 from ciphermq.errors import UsageError, WaitTimeout
-from ciphermq.kombu import celery_hooks, shared
+from ciphermq.kombu import celery_hooks, forks, shared
 from ciphermq.kombu.admission import AdmittedMessage, MessageAdmission
 from ciphermq.kombu.connection import ConnectionSettings
 from ciphermq.kombu.consumer import Answer, QueueConsumer
@@ -57,6 +57,12 @@ class BrokerLink:
             self._shared = shared.join(self, settings, connect_timeout or limits.CONNECT_TIMEOUT)
         except WaitTimeout as error:
             raise OperationalError(str(error)) from error
+        except UsageError:
+            # Celery names its result queue before it connects. If uWSGI's master has refused the
+            # connection, the workers must not inherit that name.
+            for app in filter(celery_hooks.uses_ciphermq, celery_hooks.active_apps()):
+                forks.separate_results(app)
+            raise
         self._loop = self._shared.loop
         self.client = self._shared.client
         self.topology = KombuTopology(self.client, settings.prefix, self._shared.keep_alive)

@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Self
 
 from ciphermq._common import arguments
+from ciphermq._common.process.threads import in_thread
 from ciphermq.errors import UsageError
 
 # With our pytest plug-in enabled, every test run imports this module. To keep that import quick,
@@ -256,7 +257,7 @@ class TemporaryBroker:
 
     async def __aenter__(self) -> Self:
         try:
-            return await asyncio.to_thread(self.__enter__)
+            return await in_thread(self.__enter__)
         except asyncio.CancelledError:
             # Cancellation doesn't stop the thread that runs `__enter__`. If that thread is already
             # starting the broker, `_close` waits for it. Otherwise the thread will find the broker
@@ -265,7 +266,7 @@ class TemporaryBroker:
             raise
 
     async def __aexit__(self, *_: object) -> None:
-        # Close without `asyncio.to_thread`, because a cancellation of that await could skip the
+        # Close without `in_thread`, because a cancellation of that await could skip the
         # clean-up.
         self._close()
 

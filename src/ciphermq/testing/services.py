@@ -11,6 +11,7 @@ from typing import Final
 
 from ciphermq import sync
 from ciphermq._common.clock import now_ms
+from ciphermq._common.process import threads
 from ciphermq.client.outbox import row_states
 from ciphermq.client.outbox.order import key_order
 from ciphermq.client.outbox.relay import foreign_rows
@@ -80,7 +81,7 @@ class ServiceThread:
             with asyncio.Runner(loop_factory=real_clock.RealClockLoop) as loop:
                 loop.run(run())
 
-        self._thread = threading.Thread(target=run_in_own_loop, daemon=True)
+        self._thread = threads.Thread(target=run_in_own_loop, daemon=True)
         self._thread.start()
         begun.wait()
 

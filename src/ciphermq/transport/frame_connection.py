@@ -62,8 +62,7 @@ class FrameConnection(MessageConnection):
         self.owed: Callable[[], bool] = lambda: False
         """A callback that returns whether this side is waiting for an answer from the peer.
 
-        It is called regularly. While an answer is due, a silent peer times out sooner. Other
-        threads call it too, so it must neither change nor iterate over anything.
+        It is called regularly. While an answer is due, a silent peer times out sooner.
         """
         self._replacing = False
         self._ticked = clock.source.monotonic()

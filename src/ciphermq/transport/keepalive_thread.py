@@ -5,8 +5,6 @@ send them. After a minute of silence the server would treat the client as dead, 
 messages to another client. So one thread checks the connections of all clients in the process, and
 sends a PING on each whose event loop has not run for a while. `TcpTlsConnection.exchange` does the
 sending.
-
-This module knows all of the process's connections, so it also says whether any awaits an answer.
 """
 
 from __future__ import annotations
@@ -16,6 +14,7 @@ from typing import Final
 from weakref import WeakSet
 
 from ciphermq._common.background import surviving
+from ciphermq._common.process import threads
 from ciphermq._common.process.process_mark import PerProcess
 from ciphermq.transport.frame_connection import FrameConnection
 
@@ -43,12 +42,7 @@ class _Pinger:
             self._connection_added.set()
             if not self._is_running:
                 self._is_running = True
-                threading.Thread(target=self._run, name="ciphermq keepalive", daemon=True).start()
-
-    def awaits_answer(self) -> bool:
-        # A finaliser may call this method in a thread that holds `_lock`, so we don't take the
-        # lock. A `WeakSet` iterates over a copy of itself.
-        return any(each.open and each.owed() for each in self._connections)
+                threads.Thread(target=self._run, name="ciphermq keepalive", daemon=True).start()
 
     def _run(self) -> None:
         while True:
@@ -74,8 +68,3 @@ _pinger = PerProcess(_Pinger)
 def keep_alive(connection: FrameConnection) -> None:
     """Send PINGs for `connection` from now on, whenever its event loop is blocked."""
     _pinger.get().add(connection)
-
-
-def awaits_answer() -> bool:
-    """Return whether any client of this process is waiting for an answer from its server."""
-    return _pinger.get().awaits_answer()

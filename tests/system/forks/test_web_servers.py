@@ -1,6 +1,7 @@
 """Every way of sending works in the workers of a web server whose master has sent already.
 
-gunicorn runs Python's fork hooks, and uWSGI by default doesn't. Celery has its own test.
+gunicorn runs Python's fork hooks. By default uWSGI doesn't, so its master refuses each way that
+needs a thread. Celery has its own test.
 """
 
 from __future__ import annotations
@@ -20,13 +21,14 @@ import ciphermq
 from ciphermq.testing import TemporaryBroker
 from ciphermq.testing.processes import free_port
 from support.sql.databases import empty_database
-from support.waiting import until
+from support.waiting import TIMEOUT, until
 
 pytestmark = [pytest.mark.extended, pytest.mark.needs("amqp", "zmq")]
 
-SOON = 60
 HERE = Path(__file__).parent
 UWSGI = "import pyuwsgi, sys; pyuwsgi.run(sys.argv[1:])"
+WITHOUT_THREADS = {"with_sqlite_outbox", "with_service_on_sqlite", "with_django"}
+"""The ways that need no thread, because they only write to SQLite."""
 
 
 def command(server: str, address: str) -> list[str]:
@@ -35,7 +37,7 @@ def command(server: str, address: str) -> list[str]:
         return [sys.executable, "-m", "gunicorn", *options.split()]
     options = f"--master --processes 2 --die-on-term --need-app --http-socket {address}"
     options += f" --pythonpath {HERE} --module web_application"
-    if server == "uwsgi-with-hooks":  # as the warning in uWSGI's master advises
+    if server == "uwsgi-with-hooks":
         options += " --py-call-uwsgi-fork-hooks"
     return [sys.executable, "-c", UWSGI, *options.split()]
 
@@ -55,7 +57,7 @@ def web_server(server: str, directory: Path, environment: dict[str, str]):
         )
 
     def get(path: str) -> str:
-        return httpx.get(f"http://{address}/{path}", timeout=SOON, trust_env=False).text
+        return httpx.get(f"http://{address}/{path}", timeout=TIMEOUT, trust_env=False).text
 
     def is_ready() -> bool:
         assert process.poll() is None
@@ -64,10 +66,10 @@ def web_server(server: str, directory: Path, environment: dict[str, str]):
         return False
 
     try:
-        until(is_ready, "the web server", seconds=SOON)
+        until(is_ready, "the web server")
         yield get
         process.terminate()
-        assert process.wait(SOON) == 0
+        assert process.wait(TIMEOUT) == 0
         # These are the servers' words for a worker that they had to kill, or that has crashed.
         for word in ("Traceback", "NO MERCY", "SIGKILL", "DAMN", "Segmentation"):
             assert word not in log.read_text()
@@ -114,16 +116,22 @@ def test_two_workers_send_in_every_way_after_their_master(server, tmp_path):
     ):
         shop, billing = broker.identity("shop"), broker.identity("billing")
         environment = broker.environment("shop") | {"DATABASE_URL": database.url, "ROUTER": router}
+        environment["TIMEOUT"] = str(TIMEOUT)
         with web_server(server, tmp_path, environment) as get, ThreadPoolExecutor(2) as pool:
             ways = get("").split()
-            sent = [f"{way} master" for way in ways] + ["once more master"]
+            refused = {path.stem: path.read_text() for path in tmp_path.glob("*.refused")}
+            sent = [f"{way} master" for way in ways if way not in refused]
             for way in ways:
                 sent += pool.map(get, [way, way])
-        assert ("is open in uWSGI's master" in (tmp_path / "log").read_text()) == (
-            server == "uwsgi"
-        )
+        if server == "uwsgi":
+            assert set(ways) - set(refused) == WITHOUT_THREADS
+            assert all("lazy-apps = true" in error for error in refused.values())
+            assert (tmp_path / "threads").read_text() == "1"
+            assert "CRLs" not in (tmp_path / "log").read_text()  # a refusal is not an outage
+        else:
+            assert refused == {}
         assert [text for text in sent if "Traceback" in text] == []
-        assert len(set(sent)) == 3 * len(ways) + 1
+        assert len(set(sent)) == 3 * len(ways) - len(refused)
 
         outboxes = [ciphermq.Outbox(path, identity=shop) for path in tmp_path.glob("*.db")]
         with broker.connect_sync("shop") as client:
@@ -133,10 +141,10 @@ def test_two_workers_send_in_every_way_after_their_master(server, tmp_path):
 
         opener = amqp.AmqpOpener(billing, keys=broker.url, rules="orders", senders="shop")
         bodies = [path.read_bytes() for path in tmp_path.glob("*.sealed")]
-        assert len({amqp_format.head_of(body) for body in bodies}) == 3
+        assert len({amqp_format.head_of(body) for body in bodies}) == 3 - bool(refused)
         received += [opener.open(body).body.decode() for body in bodies]
 
-        with broker.connect_sync("billing") as client, client.receiver(timeout=SOON) as receiver:
+        with broker.connect_sync("billing") as client, client.receiver(timeout=TIMEOUT) as receiver:
             while len(received) < len(sent):
                 message = receiver.next()
                 received.append(message.text.strip('"'))

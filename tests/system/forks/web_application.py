@@ -1,4 +1,5 @@
 """A WSGI application with every way of sending. Its import uses each way once, as a start-up might.
+If a way is refused there, the import records the error in a file ``WAY.refused``, and goes on.
 
 A request for ``/WAY`` sends the text ``WAY PID``. It first waits for the same request in a second
 worker, so that two workers always send at once.
@@ -14,10 +15,10 @@ import traceback
 from contextlib import closing
 from pathlib import Path
 
-import django
 import psycopg
 import sqlalchemy
 from django.conf import settings
+from django.core.wsgi import get_wsgi_application
 from django.db import connection, transaction
 from sqlalchemy.orm import Session
 
@@ -27,13 +28,15 @@ from ciphermq.errors import UsageError
 from ciphermq.zmq import TlsReq, client_context
 
 URL = os.environ["DATABASE_URL"]
+TIMEOUT = float(os.environ["TIMEOUT"])
 
 settings.configure(
     DATABASES={
         "default": {"ENGINE": "django.db.backends.sqlite3", "NAME": Path.cwd() / "django.db"}
-    }
+    },
+    INSTALLED_APPS=["ciphermq.django"],
 )
-django.setup()
+get_wsgi_application()
 engine = sqlalchemy.create_engine(
     URL.replace("postgresql:", "postgresql+psycopg:"), poolclass=sqlalchemy.NullPool
 )
@@ -43,18 +46,14 @@ on_postgres = ciphermq.Service("shop", database=URL)
 on_django = ciphermq.Service("shop", database=connection)
 on_alchemy = ciphermq.Service("shop", database=engine)
 postgres_outbox = ciphermq.PostgresOutbox(URL, identity="shop")
-postgres_outbox.create_tables()
 sealer = amqp.AmqpSealer("orders", "shop", "billing", keys=os.environ["CIPHERMQ_URL"])
-client = ciphermq.sync.connect()
+client = tls_socket = None
 
 
 def new_tls_socket() -> TlsReq:
     made = TlsReq(client_context(identity="shop"), server_name="127.0.0.1")
     made.connect(os.environ["ROUTER"])
     return made
-
-
-tls_socket = new_tls_socket()
 
 
 def run(coroutine):
@@ -65,6 +64,7 @@ def run(coroutine):
 
 def with_blocking_client(text):
     global client
+    client = client or ciphermq.sync.connect()
     try:
         client.sender("billing").send(text)
     except UsageError:  # the client belongs to the master
@@ -81,16 +81,17 @@ def with_async_client(text):
 
 
 def with_sqlite_outbox(text):
-    with closing(sqlite3.connect("outbox.db", timeout=60)) as db:
+    with closing(sqlite3.connect("outbox.db", timeout=TIMEOUT)) as db:
         outbox = ciphermq.Outbox(db, identity="shop")
         with db:
             outbox.add(text, to="billing")
 
 
 def with_postgres_outbox(text):
+    postgres_outbox.create_tables()  # this uses the Outbox's own connection
     with psycopg.connect(URL) as db, db.transaction():
         postgres_outbox.add(db, text, to="billing")
-    postgres_outbox.status()  # a health check uses the Outbox's own connection
+    postgres_outbox.status()
 
 
 def with_service_on_sqlite(text):
@@ -127,19 +128,23 @@ def with_sealed_amqp(text):
 
 def with_zeromq(text):
     global tls_socket
+    tls_socket = tls_socket or new_tls_socket()
     try:
         tls_socket.send(text.encode())
     except UsageError:  # the socket belongs to the master
         tls_socket = new_tls_socket()
         tls_socket.send(text.encode())
-    assert tls_socket.recv(timeout=60) == b"stored"
+    assert tls_socket.recv(timeout=TIMEOUT) == b"stored"
 
 
 WAYS = {name: function for name, function in globals().items() if name.startswith("with_")}
 
 for name, way in WAYS.items():
-    way(f"{name} master")
-with_blocking_client("once more master")  # uWSGI forks at once after this call
+    try:
+        way(f"{name} master")
+    except UsageError as error:
+        Path(f"{name}.refused").write_text(str(error))
+Path("threads").write_text(str(len(list(Path("/proc/self/task").iterdir()))))
 
 
 def application(environ, start_response):

@@ -8,6 +8,8 @@ This module also re-exports the standard classes that start or wait for a thread
 core uses them as ``threads.Thread`` and so on. A simulation replaces these names to run all threads
 in a single one. Locks need no replacement, because a simulated thread is never interrupted between
 two statements.
+
+Every thread of ours starts through this module, so that `uwsgi.py` can refuse it.
 """
 
 from __future__ import annotations
@@ -21,13 +23,14 @@ from collections.abc import Callable
 from concurrent.futures import Executor, Future
 from functools import partial
 from queue import Empty, SimpleQueue
-from threading import Condition, Event, Thread
+from threading import Condition, Event
 from typing import Any, Final
 from weakref import WeakSet
 
 from ciphermq._common import clock
-from ciphermq._common.process import uwsgi
 from ciphermq._common.process.process_mark import PerProcess
+from ciphermq._common.process.uwsgi import CheckedThread as Thread
+from ciphermq._common.process.uwsgi import check_thread_start
 
 __all__ = [
     "Condition",
@@ -95,6 +98,8 @@ class _Workers:
         self._starting = threading.Lock()
 
     def submit[T](self, call: Callable[[], T]) -> Future[T]:
+        if not self._threads:
+            check_thread_start()  # a refused job must not stay in the queue
         future: Future[T] = Future()
         self.under_way.add(future)
         future.add_done_callback(self.under_way.discard)
@@ -157,6 +162,7 @@ def standard_pool(most: int, name: str) -> Executor:
     The class is imported only by this call, because importing it fails once the main thread has
     ended.
     """
+    check_thread_start()
     return concurrent.futures.ThreadPoolExecutor(most, name)
 
 
@@ -236,4 +242,3 @@ def _wait_at_exit() -> None:
 
 
 atexit.register(_wait_at_exit)
-uwsgi.forget_waiting_threads_at_fork()

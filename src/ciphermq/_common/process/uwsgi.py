@@ -1,117 +1,62 @@
-"""Recognises a uWSGI process that is about to fork its workers without telling Python.
+"""Refuses to start a thread in a process that uWSGI will fork without telling Python.
 
 By default, uWSGI imports the application and then forks, whatever the other threads are doing. If
 one of them is running Python code at that moment, the worker inherits the interpreter's lock in its
-locked state, and hangs before it can run any code of ours. Only uWSGI's settings rule that out.
+locked state, and hangs before it can run any code of ours. Waiting until our threads are idle would
+not help, because a timer can wake them, and uWSGI forks again whenever it replaces a worker.
 """
 
 from __future__ import annotations
 
+import os
 import sys
 import threading
-import time
-from collections.abc import Callable
-from contextlib import suppress
-from functools import cache
-from pathlib import Path
 from typing import Final
 
-from ciphermq._common import clock
+from ciphermq.errors import UsageError
 
-_QUIET: Final = 0.02
-"""Seconds for which the other threads must use no CPU time to count as idle."""
+_FORKS_WITHOUT_HOOKS: Final = frozenset({"mule", "mules", "spooler", "daemonize2"})
+"""The settings that cause a fork after the import, for which uWSGI never runs Python's hooks."""
 
-_MOST_CHECKS: Final = 10
-"""How often to check that. The application's own threads may never be idle."""
-
-_ANSWER_WAIT: Final = 2.0
-"""Seconds for which one call waits for the brokers' answers. Another thread of the application may
-send requests all the time, so that some answer is always due.
-"""
+_FALSE: Final = frozenset({b"false", b"off", b"no", b"0"})
+"""The values that switch a setting off. uWSGI takes any other value for true."""
 
 
-def will_fork_without_hooks() -> bool:
-    """Return whether this is the process from which uWSGI forks its workers, without hooks."""
+def _will_fork_without_hooks() -> bool:
     uwsgi = sys.modules.get("uwsgi")
     if uwsgi is None or not hasattr(uwsgi, "worker_id"):
         return False
-    is_spooler = hasattr(uwsgi, "i_am_the_spooler") and uwsgi.i_am_the_spooler()
-    if uwsgi.worker_id() or uwsgi.mule_id() or is_spooler:
+    master = uwsgi.masterpid()  # 0 if uWSGI runs without a master
+    if uwsgi.worker_id() or master not in {0, os.getpid()}:
         return False
-    value = uwsgi.opt.get("py-call-uwsgi-fork-hooks", b"false")
-    return isinstance(value, bytes) and value.lower() in {b"false", b"off", b"no", b"0"}
+    if not _FORKS_WITHOUT_HOOKS.isdisjoint(uwsgi.opt):
+        return True
+    if not master and uwsgi.numproc == 1:
+        return False  # this process becomes the only worker
+    hooks = uwsgi.opt.get("py-call-uwsgi-fork-hooks", b"false")
+    if isinstance(hooks, list):  # the setting is repeated, and its last value applies
+        hooks = hooks[-1]
+    return isinstance(hooks, bytes) and hooks.lower() in _FALSE
 
 
-@cache
-def forget_waiting_threads_at_fork() -> None:
-    """Make uWSGI's workers forget which of the master's threads were waiting for a lock.
+def check_thread_start() -> None:
+    """Raise `UsageError` if this process must not start a thread.
 
-    Python keeps such threads in lists whose entries are on the threads' stacks. Its fork hook
-    empties those lists. Without the hook, a worker's new threads reuse the stacks, and the worker
-    crashes at a later use of an unrelated lock. Even our idle threads wait for a lock. So we
-    register Python's private function for emptying the lists with `pthread_atfork`.
+    `CheckedThread` calls this function. Call it directly before a library starts a thread for us,
+    or before a step that a refusal would leave half done.
     """
-    if not will_fork_without_hooks():
-        return
-    import ctypes
-
-    if (empty_lists := getattr(ctypes.pythonapi, "_PyParkingLot_AfterFork", None)) is None:
-        return
-    library = ctypes.CDLL(None)
-    # glibc has `pthread_atfork` only under this name, and with a fourth argument that may be null.
-    register = getattr(library, "__register_atfork", None) or library.pthread_atfork
-    register(None, None, empty_lists, None)
+    if _will_fork_without_hooks():
+        raise UsageError(
+            "this call needs a thread, but uWSGI has yet to fork this process, and a thread could "
+            "make the forked workers hang: set `lazy-apps = true` in uWSGI's settings, or make the "
+            "call in a worker and not during the import"
+        )
 
 
-def warn_of_thread(owner: str) -> None:
-    """Warn that `owner`, such as "a client", has a thread that keeps waking in uWSGI's master."""
-    # `connect` imports this module in the event loop's thread, which must not wait for msgspec.
-    from ciphermq._common.telemetry import get_logger
+class CheckedThread(threading.Thread):
+    """The class of all our threads, which other modules use as ``threads.Thread``."""
 
-    get_logger("client").warning(
-        f"{owner} is open in uWSGI's master, so a worker that is forked while its thread is busy "
-        "can hang",
-        remedy="set `py-call-uwsgi-fork-hooks = true` or `lazy-apps = true` in uWSGI's settings",
-    )
-
-
-def wait_for_idle_threads(awaits_answer: Callable[[], bool] = lambda: False) -> None:
-    """In an import that uWSGI's fork will follow, give other threads a moment to finish their work.
-
-    Our threads have some work left after each call, such as sending an ack. If that call is the
-    last statement of the application's import, uWSGI would fork in the middle of that work. We
-    can't know which call is the last, so every call waits, even one from a finaliser.
-
-    `awaits_answer` returns whether a broker's answer is due. That answer will wake a thread, so we
-    wait for it too.
-    """
-    if not will_fork_without_hooks() or threading.current_thread() is not threading.main_thread():
-        return
-    deadline = clock.source.monotonic() + _ANSWER_WAIT
-    for _ in range(_MOST_CHECKS):
-        before = _cpu_time_of_other_threads()
-        clock.source.sleep(_QUIET)
-        while awaits_answer() and clock.source.monotonic() < deadline:
-            clock.source.sleep(_QUIET)
-        is_quiet = _cpu_time_of_other_threads() - before < _QUIET / 1000
-        if is_quiet and not _is_another_thread_runnable():
-            return
-
-
-def _cpu_time_of_other_threads() -> float:
-    return time.process_time() - time.thread_time()
-
-
-def _is_another_thread_runnable() -> bool:
-    """Return whether Linux lists another thread of this process as running or waiting for a core.
-
-    On an overloaded machine, a thread with unfinished work may get no CPU time for a while. Its CPU
-    time alone would then make that thread look idle.
-    """
-    own = str(threading.get_native_id())
-    for status in Path("/proc/self/task").glob("*/stat"):
-        with suppress(OSError):  # The thread has ended meanwhile.
-            state = status.read_bytes().rpartition(b") ")[2][:1]
-            if state == b"R" and status.parent.name != own:
-                return True
-    return False
+    def start(self) -> None:
+        """Start the thread, or raise as `check_thread_start` does."""
+        check_thread_start()
+        super().start()

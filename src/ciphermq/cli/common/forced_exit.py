@@ -19,6 +19,7 @@ from contextlib import contextmanager, suppress
 from typing import Final
 
 from ciphermq._common import limits
+from ciphermq._common.process import threads
 from ciphermq._common.telemetry import get_logger
 from ciphermq.cli.common.logs import logging_to_stderr
 
@@ -62,7 +63,7 @@ class ExitWatchdog:
         self._exiting = threading.Event()
         self._threads_have_ended = threading.Event()
         self._is_hung = threading.Event()
-        self._watcher = threading.Thread(target=self._watch, name=_NAME, daemon=True)
+        self._watcher = threads.Thread(target=self._watch, name=_NAME, daemon=True)
 
     def start(self) -> None:
         """Start the threads now, because Python starts none once the exit has begun."""
@@ -71,7 +72,7 @@ class ExitWatchdog:
         threading._register_atexit(self._exiting.set)  # type: ignore[attr-defined]  # noqa: SLF001
         atexit.register(self._threads_have_ended.set)
         self._watcher.start()
-        threading.Thread(target=self._exit_if_hung, name=_NAME, daemon=True).start()
+        threads.Thread(target=self._exit_if_hung, name=_NAME, daemon=True).start()
 
     def _watch(self) -> None:
         self._exiting.wait()

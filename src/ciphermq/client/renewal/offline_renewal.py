@@ -49,10 +49,12 @@ def check_or_renew(identity: Identity) -> None:
         now = clock.source.monotonic()
         if now < _next_attempt.get(identity, now):
             raise
+        # Use another thread, because the caller's thread may already be running an event loop. If
+        # uWSGI's master refuses that thread, the workers must not inherit a pause.
+        pool = threads.standard_pool(1, "ciphermq renewal")
         _next_attempt[identity] = now + _PAUSE
         try:
-            # Use another thread, because the caller's thread may already be running an event loop.
-            with threads.standard_pool(1, "ciphermq renewal") as pool:
+            with pool:
                 pool.submit(_fetch, identity).result()
         except (CipherMQError, OSError) as failure:
             raise type(error)(

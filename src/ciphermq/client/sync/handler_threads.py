@@ -7,6 +7,7 @@ from collections.abc import Callable
 from typing import Any
 
 from ciphermq._common import django_connections
+from ciphermq._common.process import threads
 from ciphermq.client.receiving.calls.call import HandlerCall
 from ciphermq.client.receiving.calls.scheduler import HandlerScheduler
 
@@ -81,7 +82,7 @@ class HandlerThreads:
         ended = [threading.Event() for _ in range(count)]
         for slot in range(count):
             name = f"ciphermq handler {slot}"
-            threading.Thread(target=work, args=(slot,), name=name, daemon=True).start()
+            threads.Thread(target=work, args=(slot,), name=name, daemon=True).start()
         try:
             join()
         except BaseException:

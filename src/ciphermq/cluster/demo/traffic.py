@@ -14,6 +14,7 @@ from types import TracebackType
 from typing import Final, NamedTuple, Self
 
 import ciphermq
+from ciphermq._common.process import threads
 from ciphermq.cluster.demo.cluster import RECEIVER, SENDER, LocalCluster
 from ciphermq.errors import WaitTimeout
 
@@ -79,7 +80,7 @@ class Traffic:
         self._paused = threading.Event()
         self._cancelled = threading.Event()
         self.error: BaseException | None = None
-        self._thread = threading.Thread(target=self._work, name="traffic", daemon=True)
+        self._thread = threads.Thread(target=self._work, name="traffic", daemon=True)
 
     def __enter__(self) -> Self:
         self._thread.start()

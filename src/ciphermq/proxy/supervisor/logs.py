@@ -25,11 +25,11 @@ from collections.abc import Callable
 from datetime import UTC, datetime
 from pathlib import Path
 from queue import Full, Queue
-from threading import Thread
 from typing import BinaryIO, Final
 
 from ciphermq._common import disk, limits
 from ciphermq._common.escaping import printable
+from ciphermq._common.process import threads
 from ciphermq._common.telemetry.formats import JsonFormatter, parts
 from ciphermq._common.telemetry.logger import ROOT
 from ciphermq.errors import ConfigError
@@ -179,7 +179,7 @@ class LogWriter:
         self.failures = 0
         """Writes that failed, because of a full disk or a closed terminal."""
         self._drops_reported = 0
-        self._thread = Thread(target=self._write_all, name="log", daemon=True)
+        self._thread = threads.Thread(target=self._write_all, name="log", daemon=True)
         self._thread.start()
 
     def take(self, file: bytes, console: bytes) -> None:

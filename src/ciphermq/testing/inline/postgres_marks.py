@@ -11,11 +11,11 @@ from __future__ import annotations
 import asyncio
 import weakref
 from collections.abc import Sequence
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from importlib import import_module
 from typing import Any, Final, Self
 
+from ciphermq._common.process import threads
 from ciphermq.database import failures, private_attributes
 from ciphermq.database.operations import Operation, Sql
 from ciphermq.testing.inline.marks import CommitStatus, SendMark
@@ -93,7 +93,8 @@ class PostgresMark(SendMark):
         An open connection would keep a fixture from dropping its database.
         """
         if self._library == "asyncpg":
-            with ThreadPoolExecutor(1) as thread:  # the caller may be blocking its own event loop
+            # The caller may be blocking its own event loop, so we use another thread.
+            with threads.standard_pool(1, "ciphermq test") as thread:
                 return thread.submit(asyncio.run, self._ask_asyncpg(query)).result()
         with closing(import_module(self._library).connect(**self.address)) as connection:
             cursor = connection.cursor()

@@ -12,13 +12,13 @@ import secrets
 import sqlite3
 import weakref
 from collections.abc import Callable, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, suppress
 from functools import cache
 from pathlib import Path
 from typing import Any, Final, Self
 
 from ciphermq._common.database_urls import sqlite_uri
+from ciphermq._common.process import threads
 from ciphermq.testing.inline.marks import CommitStatus, SendMark
 
 # ruff: noqa: S608 - the statements contain only our own names and numbers
@@ -216,5 +216,5 @@ def _rows(connection: Any, statement: str) -> list[Any]:
 
     # This call may be blocking the caller's event loop. An aiosqlite connection works from any
     # event loop, so run the statement in a new loop in another thread.
-    with ThreadPoolExecutor(1) as thread:
+    with threads.standard_pool(1, "ciphermq test") as thread:
         return thread.submit(asyncio.run, ask()).result()

@@ -14,6 +14,7 @@ from contextlib import contextmanager
 from typing import Final
 
 from ciphermq._common.presence import is_file
+from ciphermq._common.process import threads
 from ciphermq._common.telemetry import get_logger
 from ciphermq._common.telemetry.outage_log import OutageLog
 from ciphermq.errors import CipherMQError, RevocationListStale
@@ -47,7 +48,7 @@ def renewing(file: ClientFile) -> Iterator[None]:
         while not ended.wait(pause):
             pause = updates.ask()
 
-    thread = threading.Thread(target=repeat, args=[updates.ask()], name="renewal", daemon=True)
+    thread = threads.Thread(target=repeat, args=[updates.ask()], name="renewal", daemon=True)
     thread.start()
     try:
         yield

@@ -25,6 +25,7 @@ from typing import Any, Final, Protocol
 
 import zmq
 from ciphermq._common import limits
+from ciphermq._common.process import threads
 from ciphermq._common.process.process_mark import PerProcess
 from ciphermq._common.telemetry.logger import get_logger
 from ciphermq.zmq.sockets.socket_io import End
@@ -208,7 +209,7 @@ class _Closer:
             try:
                 # The thread can be a daemon: when the program exits, `_close_all` closes the
                 # sockets that the thread has not finished with.
-                threading.Thread(target=self._run, name="ciphermq zmq closer", daemon=True).start()
+                threads.Thread(target=self._run, name="ciphermq zmq closer", daemon=True).start()
             except RuntimeError:
                 self._running.release()
                 _finish([closing])
@@ -329,7 +330,7 @@ def _on_child_exit() -> None:
         # Some versions of Python run a child process's finalisers before they wait for the child's
         # threads. Those threads may still use sockets, so close the sockets only after the threads
         # have ended.
-        threading.Thread(target=_close_after_threads, name="ciphermq zmq", daemon=False).start()
+        threads.Thread(target=_close_after_threads, name="ciphermq zmq", daemon=False).start()
     else:
         _close_all()
 

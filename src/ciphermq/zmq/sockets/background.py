@@ -24,7 +24,7 @@ from typing import Any, Final
 
 import zmq
 from ciphermq._common.background import surviving
-from ciphermq._common.process import uwsgi
+from ciphermq._common.process import threads
 from ciphermq._common.process.process_mark import this_process
 from ciphermq._common.telemetry.logger import get_logger
 from ciphermq.errors import UsageError
@@ -60,8 +60,6 @@ class BackgroundSocket(ABC):
         configure(self.socket)
         self._end = end(self.socket)
         self._process = this_process()
-        if uwsgi.will_fork_without_hooks():
-            uwsgi.warn_of_thread("a ZeroMQ socket")
         self._socket_lock = SocketLock(self.socket)
         self._lock = self._socket_lock.lock
         self._pushed = 0.0
@@ -191,7 +189,7 @@ class BackgroundSocket(ABC):
     def _start_thread(self) -> None:
         with self.socket.guard:
             if self._thread is None:
-                thread = threading.Thread(
+                thread = threads.Thread(
                     target=_run, args=(weakref.ref(self),), name="ciphermq zmq", daemon=True
                 )
                 thread.start()

@@ -17,13 +17,13 @@ import ipaddress
 import math
 import re
 import socket
-import threading
 import time
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple, Protocol
 
 import zmq
+from ciphermq._common.process import threads
 from ciphermq._common.telemetry import OutageLog, get_logger
 
 ZMQ_LOOK_UP_INTERVAL: Final = 5.0
@@ -106,7 +106,7 @@ class _LookUp:
         """When the look-up ended, or None while it runs."""
         arguments = name.endpoint, name.family, name.connected, on_done
         try:
-            threading.Thread(
+            threads.Thread(
                 target=self._run, args=arguments, name="ciphermq zmq look-up", daemon=True
             ).start()
         except RuntimeError:  # no thread can start now, which counts as a failed look-up

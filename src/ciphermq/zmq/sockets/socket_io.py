@@ -22,6 +22,7 @@ from typing import Any, Final
 import zmq
 from ciphermq._common import limits
 from ciphermq._common.malloc import keep_freed_memory
+from ciphermq._common.process import uwsgi
 from ciphermq.transport import tcp_keepalive
 from ciphermq.transport.forking import leave_to_parent
 from ciphermq.transport.happy_eyeballs import NEXT_ADDRESS_DELAY
@@ -233,6 +234,9 @@ def new_socket(kind: int, context: zmq.Context[Any] | None = None) -> RawSocket:
     """Return a blocking socket, even if `context` normally makes asyncio sockets. The default
     context is the process's shared one.
     """
+    # A context's first socket starts ZeroMQ's own threads. Ours start at a later step, where a
+    # refusal would leave the socket half connected.
+    uwsgi.check_thread_start()
     made: RawSocket = (context or zmq.Context.instance()).socket(
         zmq.DEALER if kind == zmq.REQ else kind,
         socket_class=ReqSocket if kind == zmq.REQ else RawSocket,

@@ -10,6 +10,7 @@ from contextlib import contextmanager
 from typing import Final
 
 from ciphermq._common.background import surviving
+from ciphermq._common.process import threads
 
 _INTERVAL: Final = 0.25
 """The fewest seconds between two checks."""
@@ -28,7 +29,7 @@ def watching(check: Callable[[], float]) -> Iterator[None]:
             with surviving(check):
                 delay = check()
 
-    thread = threading.Thread(target=watch, name="ciphermq watchdog", daemon=True)
+    thread = threads.Thread(target=watch, name="ciphermq watchdog", daemon=True)
     thread.start()
     try:
         yield

@@ -22,7 +22,7 @@ import msgspec
 
 from ciphermq._common.linux_only import refuse_on_windows
 from ciphermq._common.local_variables import holds_secrets
-from ciphermq._common.process import uwsgi
+from ciphermq._common.process import threads
 from ciphermq._common.process.process_mark import ProcessMark, this_process
 from ciphermq.crypto.keystore.guarded import Guarded
 from ciphermq.crypto.keystore.pkcs11 import library, objects
@@ -95,8 +95,7 @@ class ModuleThread:
         """
         self._module: Any = None
         self._jobs: queue.SimpleQueue[_Job[Any]] = queue.SimpleQueue()
-        uwsgi.forget_waiting_threads_at_fork()
-        threading.Thread(target=self._work, name=f"ciphermq token {path}", daemon=True).start()
+        threads.Thread(target=self._work, name=f"ciphermq token {path}", daemon=True).start()
 
     def do[T](self, work: Callable[[ModuleThread], T], *, timeout: float = TOKEN_TIMEOUT) -> T:
         """Run `work` in the module's thread, and return its result or raise its error.
