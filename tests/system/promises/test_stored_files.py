@@ -24,6 +24,7 @@ from ciphermq.testing.processes import free_port
 from ciphermq.version import __version__
 from support.machine.faketime import faketime_variables, needs_faketime
 from support.released import RELEASE_3_0, RELEASED, RELEASES
+from support.waiting import TIMEOUT
 
 HERE = Path(__file__).parent
 ARCHIVES = sorted(HERE.glob("stored-*.tar.xz"))
@@ -70,7 +71,7 @@ class Deployment:
             env=self.environment,
             capture_output=True,
             text=True,
-            timeout=120,
+            timeout=TIMEOUT,
         )
         assert ended.returncode == 0, ended.stderr
         return ended.stdout
@@ -91,7 +92,7 @@ class Deployment:
     def stop(self) -> None:
         if self.broker is not None:
             os.killpg(self.broker.pid, signal.SIGTERM)
-            self.broker.communicate(timeout=60)  # until the broker itself has ended
+            self.broker.communicate(timeout=TIMEOUT)  # until the broker itself has ended
             self.broker = None
 
 
@@ -152,12 +153,13 @@ def test_stored_groups_delays_large_payloads_and_audit_trail_are_read(stored: De
 
 @since_3_0
 def test_watched_rows_are_resent_after_the_broker_has_lost_its_data(stored: Deployment) -> None:
+    # The broker compares the times of its markers, which faketime would shift in each process.
+    stored.environment["NO_FAKE_STAT"] = "1"
     shutil.rmtree(stored.folder / "home/server/data")
     (stored.folder / "home/server/data").mkdir()
     stored.run("journal", "start-empty", "home/server", broker=False)
     stored.serve()
     stored.run("keys", "renew", "-i", "bob")
-    stored.run("queues", "declare", "bob", "-i", "bob")
     stored.run("send", "bob", "second.txt", "-i", "alice", "--outbox", "alice.outbox")
     inbox = ("--inbox", "bob.inbox", "--raw", "--to", "got.txt")
     stored.run("receive", "-i", "bob", *inbox, "-n", "65")
@@ -237,4 +239,4 @@ def test_a_proxy_starts_with_its_saved_configuration(stored: Deployment) -> None
         assert say("BACKEND", "PRINT").count("\n") == 2
     finally:
         proxy.terminate()
-        proxy.wait(30)
+        proxy.wait(TIMEOUT)
