@@ -25,11 +25,10 @@ from ciphermq.protocol import grouprecord, keyrecord
 from ciphermq.protocol.cmq2 import frames
 from ciphermq.protocol.signedrecord import MAX_VERSION
 from ciphermq.server.monitoring.metrics import client_alerts
-from support.queues.broker import TIMEOUT
 from support.queues.deployment import now_ms
 from support.released import environment
 from support.security.replaced_keys import change_key, copy_of, key_of, signing_key
-from support.waiting import until_async
+from support.waiting import TIMEOUT, until_async
 
 HOUR_MS = 3_600_000
 

@@ -23,7 +23,7 @@ from service.helpers.service_processes import started
 from support.queues.services import dead_letters
 from support.sql.pruning import prune_in_the_past
 from support.user.printed_commands import paste, printed
-from support.waiting import until_async
+from support.waiting import TIMEOUT, until_async
 
 pytestmark = pytest.mark.extended
 
@@ -55,7 +55,7 @@ class Rig:
     def rows(self, query):
         if not self.stack.is_sqlite:
             return [row[0] for row in self.where.rows(query)]
-        with closing(sqlite3.connect(self.where, timeout=60)) as db:
+        with closing(sqlite3.connect(self.where, timeout=TIMEOUT)) as db:
             return [row[0] for row in db.execute(query)]
 
     def effects(self):
@@ -110,7 +110,7 @@ class Rig:
         refused = [*self.old, self.send("late", days_ago=4)]
         await self.until_done(self.send("last"))
         letters = []
-        async with asyncio.timeout(60):
+        async with asyncio.timeout(TIMEOUT):
             while len(letters) < len(refused):
                 letters += await asyncio.to_thread(dead_letters, self.broker)
         assert {reason for reason, _ in letters} == {"batch-too-old"}

@@ -26,6 +26,7 @@ from cli.stored import run_json
 from support.machine.passing_days import calendar
 from support.released import RELEASE_2_2, RELEASES, environment, source_of
 from support.security.scheduled import schedule
+from support.waiting import TIMEOUT
 
 __all__ = ["broker", "calendar", "deployment"]
 
@@ -237,7 +238,7 @@ def test_documents_that_a_release_has_sent_are_not_sent_again(
         Path(name).write_bytes(content)
         words = ["send", "bob", name, "--whole", "--outbox", "a/outbox", "-i", "alice"]
         command = [sys.executable, "-m", "ciphermq", *words]
-        subprocess.run(command, env=environment(source), check=True, timeout=60)
+        subprocess.run(command, env=environment(source), check=True, timeout=TIMEOUT)
     Path("moved").rename("renamed")
     Path("reused").write_bytes(b"new")
     sent("reused")

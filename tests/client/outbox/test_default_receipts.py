@@ -25,13 +25,13 @@ from ciphermq.protocol.cmq2 import frames
 from ciphermq.server.requests import listings
 from ciphermq.server.settings.access_rules import AccessRule
 from ciphermq.server.storage.names import begin_recovery
-from support.queues.broker import TIMEOUT, Broker, running_broker
+from support.queues.broker import Broker, running_broker
 from support.queues.clients import Join
 from support.queues.deployment import Deployment
 from support.released import environment
 from support.sql.databases import Database
 from support.sql.outboxes import AnyOutbox, MakeOutbox, Worker, make_outbox
-from support.waiting import until_async
+from support.waiting import TIMEOUT, until_async
 
 __all__ = ["make_outbox"]
 

@@ -27,6 +27,7 @@ from proxy.helpers.traffic import Consumer, Publisher
 from support.rabbit.moving import Site
 from support.rabbit.rabbitmq import wait_until
 from support.suite.soak import sized
+from support.waiting import TIMEOUT
 
 pytestmark = pytest.mark.extended
 
@@ -105,7 +106,7 @@ async def test_repeated_moves_under_load_deliver_every_message_in_order(
         for publisher in publishers:
             publisher.allow(count * (number + 1) // moves)
         await site.move_as_process(*(("--to", "green") if number % 2 == 0 else ("--back",)))
-    await finished(*publishers, *consumers, seconds=200)
+    await finished(*publishers, *consumers, seconds=TIMEOUT)
     last = Consumer(site.url, kept, count)
     await last.run()
     for consumer in (*consumers, last):
@@ -487,7 +488,7 @@ BACKLOG = 3 * migration_limits.MOVE_PREFETCH
 async def check_all_there(site: Site, queue: str, count: int) -> None:
     """Every number is there, in order; some perhaps twice, as many as were on their way."""
     consumer = Consumer(site.url, queue, count)
-    async with asyncio.timeout(60):
+    async with asyncio.timeout(TIMEOUT):
         await consumer.run()
     assert consumer.in_order == list(range(count))
     assert len(consumer.seen) <= count + migration_limits.MOVE_PREFETCH

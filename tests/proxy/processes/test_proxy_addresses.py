@@ -16,7 +16,7 @@ from support.machine.silence import silent
 from support.rabbit.amqp import Broker, Closed, connect
 from support.rabbit.proxy import Proxy
 from support.released import TODAY
-from support.waiting import until_async
+from support.waiting import TIMEOUT, until_async
 
 pytestmark = pytest.mark.extended
 
@@ -69,8 +69,10 @@ async def test_the_proxy_follows_the_name(
             with pytest.raises(Closed):
                 await connect(port)
         await until_async(lambda: "has a new address" in proxy.output)
-        assert "127.0.0.2" in proxy.output
-        assert f" 127.0.0.1:{broker.port}" in await command(proxy, "BACKEND", "PRINT")
+        await until_async(lambda: "127.0.0.2" in proxy.output)
+        async with asyncio.timeout(TIMEOUT):
+            while f" 127.0.0.1:{broker.port}" not in await command(proxy, "BACKEND", "PRINT"):
+                await asyncio.sleep(0.02)
 
         # Both workers have the new address, so they need no name server.
         address.write_text("")

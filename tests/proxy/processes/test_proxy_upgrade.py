@@ -15,7 +15,7 @@ from proxy.helpers.running import children, command, route, said
 from support.rabbit.amqp import Broker, connect
 from support.rabbit.proxy import Proxy
 from support.released import RELEASE_2_0, RELEASE_2_2, TODAY, source_of
-from support.waiting import until_async
+from support.waiting import TIMEOUT, until_async
 
 pytestmark = pytest.mark.extended
 
@@ -70,7 +70,7 @@ async def test_a_client_stays_connected_through_an_upgrade(
         await command(proxy, "VHOST", "UNPAUSE", "/")
         assert await old.closed()
         assert await new.closed()
-        assert await asyncio.to_thread(proxy.process.wait, 60) == 0
+        assert await asyncio.to_thread(proxy.process.wait, TIMEOUT) == 0
 
 
 async def test_a_worker_that_dies_is_replaced_by_one_of_today(

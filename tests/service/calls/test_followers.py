@@ -30,7 +30,7 @@ from ciphermq.service.calls import progress
 from service.helpers.service_processes import started
 from support.queues.services import Order, bill, billing_service, dead_letters, place
 from support.security.adversary_kit import enqueue
-from support.waiting import until
+from support.waiting import TIMEOUT, scaled, until
 
 pytestmark = pytest.mark.extended
 
@@ -64,7 +64,7 @@ def wait_for(shop, message_id, status="done"):
 
 
 def effects(file):
-    with closing(sqlite3.connect(file, timeout=60)) as db:
+    with closing(sqlite3.connect(file, timeout=TIMEOUT)) as db:
         return [number for (number,) in db.execute("SELECT id FROM invoices ORDER BY rowid")]
 
 
@@ -181,7 +181,7 @@ def test_a_key_goes_on_however_a_followers_call_ends(file, broker, shop, ending)
         else:
             getattr(message, ending)()
 
-    calls = run_billing(broker, file, behave, timeout=1 if ending == "timeout" else 60)
+    calls = run_billing(broker, file, behave, timeout=scaled(1) if ending == "timeout" else TIMEOUT)
     wait_for(shop, place(shop, *range(6), key="a")[-1])
     assert -2 in calls
     assert effects(file) == list(range(6))
@@ -193,12 +193,12 @@ def test_a_slow_follower_keeps_its_head_from_being_resent(file, broker, shop, mo
     # That method would report the head too, but only after 20 seconds.
     monkeypatch.setattr(progress.ProgressReports, "_report_waiting", lambda *_: None)
     may_return = threading.Event()
-    calls = run_billing(broker, file, lambda n, _: n == 2 and may_return.wait(60))
+    calls = run_billing(broker, file, lambda n, _: n == 2 and may_return.wait(TIMEOUT))
     sent = place(shop, *range(4), key="a")
     until(lambda: -2 in calls, "the follower is running")
 
     def resend_time():
-        with closing(sqlite3.connect(file.with_name("shop.db"), timeout=60)) as db:
+        with closing(sqlite3.connect(file.with_name("shop.db"), timeout=TIMEOUT)) as db:
             return db.execute("SELECT max(again_ms) FROM ciphermq_outbox_waiting").fetchone()[0]
 
     monkeypatch.setattr(progress, "_MARGIN", 1e5)
@@ -213,7 +213,7 @@ def test_commands_say_that_a_slow_followers_head_may_have_taken_effect(
     monkeypatch.setattr(progress, "SERVICE_SLOW_CALL", 0.0)
     monkeypatch.setattr(progress, "_RENEWAL", 0.1)
     may_return = threading.Event()
-    calls = run_billing(broker, file, lambda n, _: n == 2 and may_return.wait(60))
+    calls = run_billing(broker, file, lambda n, _: n == 2 and may_return.wait(TIMEOUT))
     sent = place(shop, *range(4), key="a")
     until(lambda: -2 in calls, "the follower is running")
 
@@ -323,7 +323,7 @@ def test_a_head_brings_back_no_follower_that_was_rejected_during_its_call(
     def behave(number, message):
         if number == 1:
             time.sleep(0.5 * is_slow)
-            assert may_return.wait(60)
+            assert may_return.wait(TIMEOUT)
         if number == 2 and not message.origin.is_follower:
             message.reject()
 
@@ -348,12 +348,12 @@ def test_a_follower_that_is_cancelled_while_its_batch_is_made_is_not_sent(
         add_to(self, batch)
         if batch.rows[0].followers:
             has_read.set()
-            assert has_cancelled.wait(60)
+            assert has_cancelled.wait(TIMEOUT)
 
     monkeypatch.setattr(follower_rows.FollowerRows, "add_to", add_and_wait)
     calls = run_billing(broker, file)
     sent = place(shop, *range(5), key="a")
-    assert has_read.wait(60)
+    assert has_read.wait(TIMEOUT)
     with shops_outbox(broker, file) as outbox:
         assert outbox.cancel(sent[3])
     has_cancelled.set()
@@ -493,7 +493,7 @@ def test_the_previous_release_takes_over_after_a_crash_in_a_series(file, broker,
     with worker(broker, file, "crashing") as crashing:
         crashing.wait_for("the service is ready")
         sent = place(service, *range(30), key="a")
-        assert crashing.process.wait(60) == 3
+        assert crashing.process.wait(TIMEOUT) == 3
     with worker(broker, file, "old", previous_release) as old:
         old.wait_for("the service is ready")
         with worker(broker, file, "new"):

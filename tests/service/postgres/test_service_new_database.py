@@ -21,7 +21,7 @@ from support.queues.previews import POLL, JobWorker, databases, errors
 from support.released import environment
 from support.sql.databases import url_of
 from support.sql.postgres import required_binaries
-from support.waiting import until_async
+from support.waiting import TIMEOUT, scaled, until_async
 
 __all__ = ["databases"]
 
@@ -73,7 +73,7 @@ def process(broker, *words, variables=os.environ, cwd=None):
             yield p
         finally:
             p.terminate()
-            p.wait(60)
+            p.wait(TIMEOUT)
 
 
 def alerts(broker):
@@ -205,7 +205,7 @@ async def test_a_new_database_works_once_the_other_workers_are_stopped(worker, b
             assert new.is_waiting()
             is_done = new.send("new")
         await until_async(is_done)
-        assert alerts(broker) == {}
+        await until_async(lambda: not alerts(broker))
     assert (old.jobs, new.jobs) == (["old"], ["new"])
 
 
@@ -221,7 +221,7 @@ async def test_a_new_database_joins_once_a_relay_has_run_on_it(worker, databases
             await until_async(lambda: not new.is_waiting())
         await until_async(new.send("new"))
         await until_async(lambda: len(errors(caplog, "takes some")) == 2)
-        assert alerts(broker) == {}
+        await until_async(lambda: not alerts(broker))
 
 
 @pytest.mark.extended
@@ -310,7 +310,7 @@ async def test_production_returns_after_a_copy_got_in(remedy, worker, databases,
             with process(broker, "ciphermq", "outbox", "relay", databases[0].url):
                 await until_async(lambda: not production.is_waiting())
         await until_async(is_done)
-        assert alerts(broker) == {}
+        await until_async(lambda: not alerts(broker))
     # The wait has ended for good, so it doesn't delay a later start.
     has_known_for_an_hour(databases[0])
     caplog.clear()
@@ -352,7 +352,7 @@ async def test_a_replica_joins_quietly_after_a_failover(worker, databases, caplo
 async def test_a_lost_database_is_replaced_beside_its_workers(
     worker, databases, broker, caplog, monkeypatch
 ):
-    monkeypatch.setattr(postgres_tables, "OUTBOX_LEASE", 1.0)
+    monkeypatch.setattr(postgres_tables, "OUTBOX_LEASE", scaled(1.0))
     async with AsyncExitStack() as stack:
         link = await stack.enter_async_context(LossyProxy(databases[0].server.port))
         old = JobWorker(broker.identity("billing"), url_of(databases[0].name, link.port))

@@ -16,8 +16,7 @@ from ciphermq.testing.processes import CommandProcess, free_port
 from support.queues.broker import running_broker
 from support.queues.deployment import Deployment, make_deployment
 from support.released import RELEASE_2_2, environment, source_of
-
-TIMEOUT = 60
+from support.waiting import TIMEOUT
 
 
 @pytest.fixture

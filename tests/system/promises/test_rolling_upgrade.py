@@ -25,14 +25,14 @@ import pytest
 from ciphermq.testing.processes import CommandProcess, TemporaryDeployment, free_port
 from support.released import TODAY, environment
 from support.sql.databases import Database
+from support.waiting import TIMEOUT
 
 pytestmark = [pytest.mark.extended, pytest.mark.slow]
 
 CLIENTS = ["shop", "lab", "billing", "archive", "printer"]
 KEYS = 16
-TIMEOUT = 120
 
-SHOP = """
+SHOP = f"""
 import asyncio, os, signal
 import ciphermq
 
@@ -43,7 +43,7 @@ def reported():
 async def main():
     stop = asyncio.Event()
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, stop.set)
-    async with ciphermq.connect(wait=60) as client:
+    async with ciphermq.connect(wait={TIMEOUT}) as client:
         outbox = ciphermq.Outbox("shop.db", identity="shop")
         with outbox.transaction() as db:
             (rows,) = db.execute("SELECT count(*) FROM ciphermq_outbox_waiting").fetchone()
@@ -54,7 +54,7 @@ async def main():
                 db.execute("CREATE TABLE IF NOT EXISTS sales (number INTEGER PRIMARY KEY)")
                 number = db.execute("INSERT INTO sales DEFAULT VALUES").lastrowid
                 outbox.add(str(number), to="billing")
-                outbox.add(f"shop {number}", to=["archive", "printer"])
+                outbox.add(f"shop {{number}}", to=["archive", "printer"])
             return number
 
         sold = 0

@@ -16,12 +16,12 @@ from ciphermq.identity import files
 from ciphermq.testing.processes import CommandProcess, TemporaryDeployment, free_port
 from ciphermq.version import __version__
 from support.machine.faketime import LIBRARY, needs_faketime
+from support.waiting import TIMEOUT
 
 pytestmark = pytest.mark.extended
 
 HOUR = 3600
 DAY = 24 * HOUR
-TIMEOUT = 120
 
 
 def enrol(stage: TemporaryDeployment) -> None:
