@@ -1,4 +1,5 @@
-# One job for each stage of .ci/run, and one each for Windows and macOS.
+# Each change gets a job for each stage of .ci/run, and one each for Windows and macOS. Each night,
+# the whole suite runs in place of `make test` and the gate.
 # This workflow passes actionlint, but none of its jobs has run on GitHub.
 name: CI
 
@@ -6,12 +7,14 @@ on:
   push:
     branches: [main]
   pull_request:
+  schedule:
+    - cron: "17 2 * * *"
 
 permissions:
   contents: read
 
 concurrency:
-  group: ${{ github.workflow }}-${{ github.ref }}
+  group: ${{ github.workflow }}-${{ github.event_name }}-${{ github.ref }}
   cancel-in-progress: ${{ github.event_name == 'pull_request' }}
 
 jobs:
@@ -20,9 +23,12 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        stage: [lint, test, client, service, transactions, commands, cluster, proxy, system, rest, versions]
+        stage: >-
+          ${{ fromJSON(github.event_name == 'schedule'
+            && '["lint", "all", "versions"]'
+            || '["lint", "test", "gate", "versions"]') }}
     runs-on: ubuntu-latest
-    timeout-minutes: 45
+    timeout-minutes: ${{ matrix.stage == 'all' && 150 || 60 }}
     container:
       # The stages install their servers themselves, if they run as root on Debian.
       image: python:3.14-bookworm # as .python-version says; the stage `versions` installs 3.15

@@ -11,6 +11,7 @@ import pytest
 from ciphermq.amqp import format as amqp_format
 from support.hookless_fork import fork_like_a_snapshot, in_child
 from support.released import environment
+from support.waiting import TIMEOUT
 
 ROUTE = amqp_format.route(b"", b"orders")
 
@@ -23,6 +24,8 @@ def counter_of(body):
     return int.from_bytes(nonce_of(body)[9:], "big")
 
 
+@pytest.mark.extended
+@pytest.mark.forks
 def test_the_copies_of_a_snapshot_share_a_key_but_no_nonce_or_id(company):
     key = company.sealer().renew()
 
@@ -83,6 +86,6 @@ def test_a_receiver_of_the_previous_release_opens_the_messages_and_reports_the_s
         env=environment(previous_release),
         capture_output=True,
         text=True,
-        timeout=60,
+        timeout=TIMEOUT,
     )
     assert ended.stdout.split() == [company.opener().open(body).id for body in bodies], ended.stderr

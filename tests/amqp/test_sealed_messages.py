@@ -171,6 +171,8 @@ def test_former_receivers_cannot_write_later_messages(
         company.opener().open(body)
 
 
+@pytest.mark.extended
+@pytest.mark.forks
 @each_fork
 def test_a_forked_child_has_keys_of_its_own(company: Company, fork) -> None:
     sealer = company.sealer()
@@ -181,6 +183,8 @@ def test_a_forked_child_has_keys_of_its_own(company: Company, fork) -> None:
     assert amqp_format.head_of(sealer.seal(b"1").body) == amqp_format.head_of(bodies[0])
 
 
+@pytest.mark.extended
+@pytest.mark.forks
 @each_fork
 def test_a_key_from_before_a_fork_refuses_to_seal(company: Company, fork) -> None:
     key = company.sealer().renew()

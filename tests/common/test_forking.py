@@ -17,6 +17,8 @@ from support.forked_child import idle_child
 from support.hookless_fork import each_fork
 
 
+@pytest.mark.extended
+@pytest.mark.forks
 @pytest.mark.needs("tables")
 @pytest.mark.parametrize("is_new", [True, False])
 def test_a_daemon_stays_the_only_writer_of_a_table_that_was_opened_before_its_fork(
@@ -38,6 +40,8 @@ def test_a_daemon_stays_the_only_writer_of_a_table_that_was_opened_before_its_fo
     open_table(path)[0].close()
 
 
+@pytest.mark.extended
+@pytest.mark.forks
 @each_fork
 def test_a_child_keeps_no_lock_on_an_identity(tmp_path, fork):
     """A client's threads lock its identity's files in the background, so a fork can come then."""
@@ -47,6 +51,8 @@ def test_a_child_keeps_no_lock_on_an_identity(tmp_path, fork):
         os.close(disk.claim(tmp_path / "lock"))
 
 
+@pytest.mark.extended
+@pytest.mark.forks
 @each_fork
 def test_a_child_keeps_no_lock_on_an_audit_trail(tmp_path, fork):
     with ExitStack() as stack:
@@ -57,6 +63,8 @@ def test_a_child_keeps_no_lock_on_an_audit_trail(tmp_path, fork):
         fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
 
 
+@pytest.mark.extended
+@pytest.mark.forks
 def test_a_child_keeps_no_port_of_a_broker_in_its_parents_process():
     where = "127.0.0.1", free_port()
     with sockets.listen(where) as listener, idle_child():

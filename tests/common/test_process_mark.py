@@ -17,6 +17,8 @@ from ciphermq.testing.ports import PortPool
 from support.hookless_fork import each_fork, in_child
 
 
+@pytest.mark.extended
+@pytest.mark.forks
 @each_fork
 def test_a_mark_is_inherited_in_every_descendant(fork):
     mark = this_process()
@@ -29,6 +31,8 @@ def test_a_mark_is_inherited_in_every_descendant(fork):
     assert not mark.is_inherited()
 
 
+@pytest.mark.extended
+@pytest.mark.forks
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux wipes a page at a fork")
 def test_a_child_with_its_parents_process_id_is_noticed(monkeypatch):
     """The first processes of two PID namespaces both have the id 1."""
@@ -38,6 +42,8 @@ def test_a_child_with_its_parents_process_id_is_noticed(monkeypatch):
     assert not mark.is_inherited()
 
 
+@pytest.mark.extended
+@pytest.mark.forks
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux wipes a page at a fork")
 def test_a_child_with_its_parents_process_id_uses_neither_its_loop_nor_its_lock(monkeypatch):
     pid, loop, writers = os.getpid(), running_loop(), WriterQueue()
@@ -54,6 +60,8 @@ def test_a_child_with_its_parents_process_id_uses_neither_its_loop_nor_its_lock(
         loop.stop()
 
 
+@pytest.mark.extended
+@pytest.mark.forks
 @each_fork
 def test_the_threads_of_a_child_share_one_new_value(fork):
     value = PerProcess(object)
@@ -68,6 +76,8 @@ def test_the_threads_of_a_child_share_one_new_value(fork):
     assert value.get() is parents
 
 
+@pytest.mark.extended
+@pytest.mark.forks
 @each_fork
 def test_a_pool_whose_threads_were_idle_at_the_fork_works_in_the_child(fork):
     pool = threads.Threads(1, "test")
@@ -76,6 +86,8 @@ def test_a_pool_whose_threads_were_idle_at_the_fork_works_in_the_child(fork):
     pool.shutdown()
 
 
+@pytest.mark.extended
+@pytest.mark.forks
 @each_fork
 def test_a_child_hands_out_other_ports_than_its_parent(fork):
     pool = PortPool()

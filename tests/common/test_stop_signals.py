@@ -67,6 +67,8 @@ def test_a_forwarded_signal_is_absorbed_after_an_idle_worker_has_stopped(number,
     assert passed_on == [number]
 
 
+@pytest.mark.extended
+@pytest.mark.forks
 def test_a_second_request_kills_a_program_without_a_handler(clock):
     if (child := fork_with_hooks()) == 0:
         try:

@@ -102,6 +102,7 @@ def closed_home(files):
     home.chmod(0o700)
 
 
+@pytest.mark.forks
 def test_each_sslmode_means_what_it_means_with_an_empty_home(server, files, closed_home):
     urls = {
         (host, mode, authority): url_of("postgres", server.port).replace("127.0.0.1", host)
@@ -124,6 +125,7 @@ def test_each_sslmode_means_what_it_means_with_an_empty_home(server, files, clos
     assert found["127.0.0.1", "verify-full", "right"] == "refused"
 
 
+@pytest.mark.forks
 @pytest.mark.parametrize("mode", [0o755, 0], ids=["readable", "closed"])
 def test_a_ca_in_an_open_home_is_never_ignored(server, files, mode):
     home = Path(tempfile.mkdtemp(dir=files))
@@ -138,6 +140,7 @@ def test_a_ca_in_an_open_home_is_never_ignored(server, files, mode):
         directory.chmod(0o755)
 
 
+@pytest.mark.forks
 def test_the_applications_own_asyncpg_behaves_as_before(server, closed_home):
     url = url_of("postgres", server.port)
 
@@ -155,6 +158,7 @@ def test_the_applications_own_asyncpg_behaves_as_before(server, closed_home):
     assert (ours, after) == ("TLS", before)
 
 
+@pytest.mark.forks
 def test_the_brokers_catalog_connects_too(server, closed_home):
     database = section(server, "postgres")
 

@@ -1,7 +1,8 @@
-"""The stages of `.ci/run` run each test once, and neither a failure nor a shallow clone passes."""
+"""CI runs the tiers of the suite, and neither a failure nor a shallow clone passes."""
 
 from __future__ import annotations
 
+import json
 import os
 import re
 import subprocess
@@ -34,30 +35,10 @@ def targets(output):
     return re.findall(r"^make (\S+)", output, re.MULTILINE)
 
 
-def is_selected(file, arguments):
-    named = re.findall(r" (tests/\S+)", arguments) or ["tests"]
-    ignored = re.findall(r"--ignore=(\S+)", arguments)
-    return any(map(file.is_relative_to, named)) and not any(map(file.is_relative_to, ignored))
-
-
-@pytest.mark.parametrize("names", [[], STAGES], ids=["whole run", "separate stages"])
-def test_each_test_file_is_in_one_extended_stage_even_in_a_new_folder(ci, names):
-    stages = re.findall(r"^make test-all ARGS=-m extended(.*)", ci(*names).stdout, re.MULTILINE)
-    for file in [*ROOT.glob("tests/**/test_*.py"), ROOT / "tests/new_folder/test_new.py"]:
-        assert sum(is_selected(file.relative_to(ROOT), stage) for stage in stages) == 1, file
-
-
-def test_a_whole_run_has_the_linters_the_everyday_tests_and_other_versions(ci):
+def test_a_whole_run_has_the_linters_the_everyday_tests_the_gate_and_other_versions(ci):
     done = ci()
-    assert (done.returncode, targets(done.stdout)) == (0, ["check", "test-all", "test-versions"])
+    assert (done.returncode, targets(done.stdout)) == (0, ["check", "test-gate", "test-versions"])
     assert re.search(r"^check: lint test #", (ROOT / "Makefile").read_text(), re.MULTILINE)
-
-
-def test_the_separate_stages_have_the_linters_the_everyday_tests_and_other_versions(ci):
-    done = ci(*STAGES)
-    assert done.returncode == 0
-    others = [target for target in targets(done.stdout) if target != "test-all"]
-    assert others == ["lint", "test", "test-versions"]
 
 
 def test_the_stages_run_as_ci_even_if_the_forge_does_not_say_so(ci, monkeypatch):
@@ -71,23 +52,25 @@ def test_a_failed_stage_fails_the_run_after_the_other_named_stages(ci):
     assert re.search(r"lint: FAILED in \d+ s\ntest: passed in \d+ s\n$", done.stdout)
 
 
-@pytest.mark.parametrize("name", ["clutser", "", "lint test", "--help"])
+@pytest.mark.parametrize("name", ["gaet", "", "lint test", "--help"])
 def test_an_unknown_stage_is_refused_before_any_stage_runs(ci, name):
     done = ci("lint", name)
     assert (done.returncode, done.stdout) == (2, "")
-    assert "cluster" in done.stderr
+    assert "gate" in done.stderr
 
 
-def test_the_manual_names_each_stage(ci):
+def test_the_manual_names_each_stage():
     text = section(DOCS / "internals/develop.md", "CI's stages")
-    stages = set(re.findall(r"^(\w+): passed", ci().stdout + ci(*STAGES).stdout, re.MULTILINE))
-    assert stages
-    assert stages <= set(re.findall(r"`(\w+)`", text))
+    assert set(STAGES) <= set(re.findall(r"`(\w+)`", text))
 
 
-def test_the_github_workflow_has_a_job_for_each_stage_and_a_full_clone():
+def test_the_github_workflow_runs_the_gate_for_each_change_and_everything_each_night(ci):
     workflow = (ROOT / ".github/workflows/ci.yml").read_text()
-    assert re.search(r"stage: \[(.*)\]", workflow)[1].split(", ") == STAGES
+    assert re.search(r'schedule:\s+- cron: "\d+ \d+ \* \* \*"', workflow)
+    stages = re.search(r"== 'schedule'\s+&& '(.*)'\s+\|\| '(.*)'", workflow)
+    nightly, for_a_change = (targets(ci(*json.loads(each)).stdout) for each in stages.groups())
+    assert for_a_change == ["lint", "test", "test-gate", "test-versions"]
+    assert nightly == ["lint", "test-all", "test-versions"]
     assert "run: .ci/run ${{ matrix.stage }}\n" in workflow
     assert "fetch-depth: 0" in workflow
 

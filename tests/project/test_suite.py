@@ -1,8 +1,9 @@
-"""What the other tests rely on: signals that arrive, and released code that runs."""
+"""What the other tests rely on: signals, released code, time limits, and checks for leftovers."""
 
 from __future__ import annotations
 
 import os
+import re
 import subprocess
 import sys
 import time
@@ -15,9 +16,11 @@ from support.machine.faketime import faketime_variables, needs_faketime
 from support.released import environment
 from support.sql.databases import Database
 from support.sql.postgres import shared_postgres
-from support.suite import extended, leftovers
+from support.suite import leftovers
+from support.suite.parts import TESTS
 from support.suite.soak import SOAK
 from support.suite.workers import slow_first
+from support.waiting import TIMEOUT
 
 pytestmark = pytest.mark.extended
 
@@ -60,24 +63,6 @@ def test_the_order_for_workers_keeps_every_test(
     assert Counter(slow_first(items, workers)) == Counter(items)
 
 
-@pytest.mark.parametrize(
-    ("text", "is_left_out"),
-    [
-        ("pytestmark = pytest.mark.extended", True),
-        ("pytestmark = [\n    pytest.mark.slow,\n    pytest.mark.extended,\n]", True),
-        ("pytestmark = [pytest.mark.slow]\n@pytest.mark.extended\ndef test_one(): ...", False),
-        ("pytestmark = pytest.mark.slow\n@pytest.mark.extended\ndef test_one(): ...", False),
-    ],
-)
-def test_make_test_skips_the_import_only_of_a_wholly_extended_file(
-    text: str, is_left_out: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    (path := tmp_path / "test_file.py").write_text(text)
-    for is_everyday_run in (True, False):
-        monkeypatch.setattr(extended, "_is_everyday_run", is_everyday_run)
-        assert extended.is_left_out(path) == (is_left_out and is_everyday_run)
-
-
 def test_released_code_runs_instead_of_todays(previous_release: Path) -> None:
     program = "import ciphermq.errors as module; print(module.__file__)"
     found = subprocess.check_output(
@@ -86,7 +71,6 @@ def test_released_code_runs_instead_of_todays(previous_release: Path) -> None:
     assert Path(found.strip()).is_relative_to(previous_release)
 
 
-@pytest.mark.extended
 def test_a_released_command_is_not_forked_from_todays_code(previous_release: Path) -> None:
     command = [sys.executable, "-m", "ciphermq", "--version"]
     released = subprocess.check_output(command, env=environment(previous_release))
@@ -138,11 +122,78 @@ def test_a_server_that_a_modules_fixture_holds_is_checked_after_every_test(held_
         held_database.execute(f"ALTER DATABASE {held_database.name} RESET lock_timeout")
 
 
-@pytest.mark.extended
 @needs_faketime
 @pytest.mark.parametrize("days", [21, -21])
 def test_a_process_with_a_faked_date_can_sleep(days, tmp_path):
     variables = faketime_variables(tmp_path) | {"FAKETIME": f"{days:+}d"}
     program = "import time; time.sleep(0.01); print(time.time())"
-    said = subprocess.check_output([sys.executable, "-c", program], env=variables, timeout=120)
+    said = subprocess.check_output([sys.executable, "-c", program], env=variables, timeout=TIMEOUT)
     assert round((float(said) - time.time()) / 86400) == days
+
+
+def test_a_test_without_the_mark_cannot_fork_pytests_process():
+    with pytest.raises(pytest.fail.Exception, match="`forks`"):
+        os.fork()
+
+
+FAULTY_TESTS = """
+import os, signal, threading
+import pytest, zmq
+import ciphermq.sync
+from ciphermq.testing import TemporaryBroker
+
+kept = []
+
+@pytest.fixture(scope="module")
+def broker():
+    with TemporaryBroker() as broker:
+        yield broker
+
+def test_thread():
+    threading.Thread(target=threading.Event().wait, name="forgotten", daemon=True).start()
+
+def test_socket():
+    kept.append(zmq.Context.instance().socket(zmq.PAIR))
+
+def test_client(broker):
+    kept.append(ciphermq.sync.connect(broker.url, identity=broker.identity("shop")))
+
+@pytest.mark.forks
+@pytest.mark.parametrize("crashes", [False, True])
+def test_crash(crashes, request):
+    assert request.config.option.alone
+    if crashes:
+        os.kill(os.getpid(), signal.SIGSEGV)
+"""
+
+
+def test_a_stray_or_a_crash_fails_its_own_test_alone(tmp_path):
+    (tmp_path / "test_faulty.py").write_text(FAULTY_TESTS)
+    (tmp_path / "pytest.ini").write_text("[pytest]\naddopts = -p conftest -p no:django -rA\n")
+    (tmp_path / "short_grace.py").write_text(
+        "from support.suite import strays\nstrays._GRACE = 0.5"
+    )
+    variables = os.environ | {"PYTHONPATH": f"{TESTS}{os.pathsep}{tmp_path}"}
+    command = [sys.executable, "-m", "pytest", "-p", "short_grace"]
+    output = subprocess.run(command, cwd=tmp_path, env=variables, capture_output=True, text=True)
+    failed = re.findall(r"^(?:FAILED|ERROR) \S+::(\w+)", output.stdout, re.MULTILINE)
+    assert sorted(failed) == ["test_client", "test_crash", "test_socket", "test_thread"], output
+    for stray in ("the thread 'forgotten'", "a ZeroMQ socket", "the client 'shop'"):
+        assert f"this test has left {stray}\n" in output.stdout
+    assert re.search(r"Segmentation fault.*line \d+ in test_crash", output.stdout, re.DOTALL)
+
+
+def test_one_variable_scales_every_time_limit(tmp_path):
+    (tmp_path / "test_limits.py").write_text(
+        "import pytest, signal\n"
+        "from ciphermq.testing.processes import CommandProcess\n"
+        "from support.waiting import TIMEOUT\n"
+        "@pytest.mark.timeout(100)\n"
+        "def test_limits(pytestconfig):\n"
+        "    assert 100 < signal.getitimer(signal.ITIMER_REAL)[0] <= 700\n"
+        "    assert pytestconfig.getini('faulthandler_timeout') == 7 * 600\n"
+        "    assert CommandProcess.wait_for.__defaults__ == (TIMEOUT,) == (7 * 200,)\n"
+    )
+    command = [sys.executable, "-m", "pytest", "-p", "conftest", "-o", "faulthandler_timeout=600"]
+    variables = os.environ | {"PYTHONPATH": str(TESTS), "TIMEOUT_FACTOR": "7"}
+    subprocess.run(command, cwd=tmp_path, env=variables, check=True)

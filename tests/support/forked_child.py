@@ -4,18 +4,17 @@ from __future__ import annotations
 
 import os
 import signal
-import warnings
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
+from support.hookless_fork import fork_with_hooks
+
 
 @contextmanager
-def idle_child(fork: Callable[[], int] = os.fork) -> Iterator[None]:
+def idle_child(fork: Callable[[], int] = fork_with_hooks) -> Iterator[None]:
     """Fork a child, wait until its fork hooks have run, and kill it after the block."""
     reader, writer = os.pipe()
-    with warnings.catch_warnings():
-        warnings.simplefilter("ignore", DeprecationWarning)  # other tests have left threads
-        child = fork()
+    child = fork()
     if not child:
         try:
             os.close(writer)

@@ -187,6 +187,7 @@ def in_child(work: Callable[[], object], fork: Callable[[], int]) -> str:
     return text
 
 
+@pytest.mark.forks
 @each_fork
 @pytest.mark.parametrize("kind", [TlsDealer, TlsReq])
 def test_a_forked_child_cannot_use_its_parents_client(
@@ -205,6 +206,7 @@ def test_a_forked_child_cannot_use_its_parents_client(
     assert alice.sessions == 1
 
 
+@pytest.mark.forks
 @each_fork
 def test_a_forked_child_cannot_use_its_parents_server(fork, router, dealer) -> None:
     alice = dealer(bound(router))
@@ -223,6 +225,7 @@ def test_a_forked_child_cannot_use_its_parents_server(fork, router, dealer) -> N
     assert alice.recv(timeout=TIMEOUT) == b"answer"
 
 
+@pytest.mark.forks
 @each_fork
 def test_a_child_makes_sockets_of_its_own(fork, echo, dealer, certificates: Certificates) -> None:
     end = echo()
@@ -237,6 +240,7 @@ def test_a_child_makes_sockets_of_its_own(fork, echo, dealer, certificates: Cert
     assert in_child(ask, fork) == repr(b"alicechild")
 
 
+@pytest.mark.forks
 @each_fork
 async def test_a_forked_child_cannot_use_its_parents_asyncio_socket(
     fork,

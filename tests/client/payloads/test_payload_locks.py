@@ -6,6 +6,8 @@ import os
 import signal
 from contextlib import closing, contextmanager
 
+import pytest
+
 from ciphermq.client.payloads.assembly import FileAssembly
 from ciphermq.client.payloads.content import FileContent
 from ciphermq.client.payloads.headers import PayloadManifest
@@ -27,6 +29,8 @@ def forked_child():
         os.waitpid(child, 0)
 
 
+@pytest.mark.extended
+@pytest.mark.forks
 def test_a_download_resumes_while_a_forked_child_lives(tmp_path):
     manifest = PayloadManifest(id=1, chunks=2, chunk_size=4, size=8, sha256="")
     first = FileAssembly(tmp_path, "alice", manifest)
@@ -37,6 +41,8 @@ def test_a_download_resumes_while_a_forked_child_lives(tmp_path):
             assert second.resumed
 
 
+@pytest.mark.extended
+@pytest.mark.forks
 def test_an_upload_resumes_while_a_forked_child_lives(tmp_path):
     file = tmp_path / "report"
     file.write_bytes(b"content")

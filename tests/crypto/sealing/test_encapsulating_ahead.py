@@ -72,6 +72,8 @@ def test_an_encapsulation_serves_one_batch_within_its_lifetime(
         assert len({each[half] for each in wraps}) == len(wraps)
 
 
+@pytest.mark.extended
+@pytest.mark.forks
 @each_fork
 def test_a_forked_child_uses_no_encapsulation_of_its_parent(alice: Party, carol: Party, fork):
     receivers = [carol.receiver_key]

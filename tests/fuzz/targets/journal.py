@@ -46,8 +46,9 @@ from ciphermq.server.journal.repair import repair
 from ciphermq.server.journal.segments import segment_path
 from fuzz import inputs
 from fuzz.outcome import no_refusal
-from support.queues.engine_kit import WAIT, batch
+from support.queues.engine_kit import batch
 from support.queues.journal_faults import SimDisk
+from support.waiting import TIMEOUT
 
 COVERS = (
     "ciphermq.server.journal.format",
@@ -224,7 +225,7 @@ async def _use(disk: SimDisk, flags: int) -> None:
         lambda _, context: unhandled.append(context.get("exception") or AssertionError(context))
     )
     engine = _engine(disk)
-    async with asyncio.timeout(WAIT):
+    async with asyncio.timeout(TIMEOUT):
         try:
             await engine.start()
             _check(engine)

@@ -200,6 +200,7 @@ async def test_a_login_that_a_pooler_queues_gets_an_idle_connections_slot(
     assert "runs fewer calls" in caplog.text
 
 
+@pytest.mark.forks
 def test_a_forked_child_does_not_wait_for_its_parents_login(monkeypatch):
     monkeypatch.setattr(shortage, "_QUEUED_LOGIN", 0)
     logins = shortage.ConnectionShortage()

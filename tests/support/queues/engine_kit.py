@@ -28,9 +28,6 @@ SMALL = EmbeddedOptions(
 )
 """An embedded engine that soon has pages and checkpoints."""
 
-WAIT = TIMEOUT
-"""Seconds to wait for something that must happen."""
-
 
 def batch(
     key: str = "q",

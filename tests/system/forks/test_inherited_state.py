@@ -42,6 +42,7 @@ def in_parent_and_two_children(function):
     return [function(), in_child(function), in_child(function), function()]
 
 
+@pytest.mark.forks
 @pytest.mark.parametrize(
     "draw",
     [
@@ -57,16 +58,19 @@ def test_random_values_differ(draw):
     assert len(set(in_parent_and_two_children(draw))) == 4
 
 
+@pytest.mark.forks
 def test_a_generator_with_a_state_would_repeat_its_values():
     """This control shows that the test above can fail."""
     assert in_child(random.random) == in_child(random.random)
 
 
+@pytest.mark.forks
 def test_signatures_of_one_text_have_different_nonces(broker):
     signer = ciphermq.Identity.load(broker.identity("alice")).signer
     assert len(set(in_parent_and_two_children(lambda: signer.sign(b"text")))) == 4
 
 
+@pytest.mark.forks
 def test_rows_under_an_inherited_key_have_different_nonces(broker, tmp_path):
     """A process may keep an Outbox's data key after a fork, because each nonce is random."""
     path = tmp_path / "shop.db"
@@ -133,6 +137,7 @@ def test_children_that_go_on_with_their_parents_client_have_their_own_tls_and_nu
     assert ended.stdout == "3 3 4 1\n", ended.stderr
 
 
+@pytest.mark.forks
 def test_the_copies_of_a_snapshot_give_their_requests_different_numbers():
     queue = ids.reply_queue("alice", "0" * 24)
 

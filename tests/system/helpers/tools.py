@@ -7,7 +7,7 @@ import shutil
 
 import pytest
 
-from support.suite.extended import require_extended_run
+from support.suite.tiers import require_extended_run
 from support.user.pages import ROOT
 
 TOOLS = ROOT / ".venv" / "tools" / "bin"
