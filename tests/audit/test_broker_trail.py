@@ -141,7 +141,7 @@ async def test_the_first_client_after_a_start_receives_a_head(
     deployment: Deployment, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Before anything new has been written: clients reconnect as soon as they can."""
-    monkeypatch.setattr(limits, "AUDIT_DELAY", 60)
+    monkeypatch.setattr(limits, "AUDIT_DELAY", 3600)
     for _ in range(2):
         async with running_broker(deployment) as broker:
             assert broker.server.audit.head is not None
