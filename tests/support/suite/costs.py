@@ -10,7 +10,6 @@ A cost never fails a test. It only shows which tests to make cheaper, and which 
 from __future__ import annotations
 
 import os
-import resource
 import time
 from collections import defaultdict
 from collections.abc import Generator
@@ -32,9 +31,9 @@ def cpu_seconds() -> float:
     running = [pid for pid in children[os.getpid()] if not _supervises_rabbitmq(pid)]
     for pid in running:
         running.extend(children[pid])
-    ended = resource.getrusage(resource.RUSAGE_CHILDREN)
+    ended = os.times()
     of_running = sum(ticks[pid] for pid in running) / os.sysconf("SC_CLK_TCK")
-    return time.process_time() + ended.ru_utime + ended.ru_stime + of_running
+    return time.process_time() + ended.children_user + ended.children_system + of_running
 
 
 def _supervises_rabbitmq(pid: int) -> bool:

@@ -23,6 +23,8 @@ class InNewInterpreter(pytest.Item):
 
     def runtest(self) -> None:
         command = [sys.executable, "-m", "pytest", "--alone", "--quiet", "-p", "no:cacheprovider"]
+        if self.config.option.timeout is not None:
+            command.append(f"--timeout={self.config.option.timeout}")
         variables = {name: value for name, value in os.environ.items() if "XDIST" not in name}
         done = subprocess.run(
             [*command, *self.cases],
@@ -54,6 +56,8 @@ def isolated(items: Iterable[pytest.Item]) -> Iterator[pytest.Item]:
         if function not in stand_ins:
             stand_ins[function] = InNewInterpreter.from_parent(item.parent, name=item.originalname)
             stand_ins[function].cases = []
+            # The other pytest limits each case, and reports where a case has hung.
+            stand_ins[function].add_marker(pytest.mark.timeout(0))
             yield stand_ins[function]
         stand_ins[function].cases.append(item.nodeid)
 

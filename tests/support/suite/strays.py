@@ -20,15 +20,19 @@ from ciphermq.client.context import ClientContext
 from support.garbage import collect_garbage
 from support.waiting import scaled
 
-_OF_THE_PROCESS: Final = tuple(
-    f"ciphermq {name}" for name in ("work", "client", "keepalive", "token", "claims")
+_OF_THE_PROCESS: Final = (
+    *(f"ciphermq {name}" for name in ("work", "client", "keepalive", "token", "claims")),
+    *("asyncio_", "uvloop_"),  # an event loop's pool, which lives as long as its loop
+    "pytest_timeout ",  # the test's time limit, on Windows
 )
-"""The names of the product's threads that belong to no caller, and do nothing while unused."""
+"""The names of the threads that belong to no caller, and do nothing while unused."""
 _GRACE: Final = scaled(60)
 """Seconds for a stray that has been told to end, such as a dropped client, to do so."""
 
 _made: list[tuple[weakref.ref[Any], Callable[[Any], str | None]]] = []
 """What the running test has made, each with a function that describes it unless it has ended."""
+_shared: weakref.WeakSet[Any] = weakref.WeakSet()
+"""What fixtures that outlast a test have made, and what their threads have made since."""
 
 
 def _running_thread(thread: threading.Thread) -> str | None:
@@ -56,7 +60,10 @@ def _note_calls(
     @wraps(original)
     def noting(self: object, *arguments: object, **options: object) -> None:
         original(self, *arguments, **options)
-        _made.append((weakref.ref(part(self)), describe))
+        if threading.current_thread() in _shared:
+            _shared.add(part(self))
+        else:
+            _made.append((weakref.ref(part(self)), describe))
 
     setattr(kind, method, noting)
 
@@ -79,6 +86,7 @@ def of_a_shared_fixture() -> Iterator[None]:
     try:
         yield
     finally:
+        _shared.update(each for made, _ in _made[earlier:] if (each := made()) is not None)
         del _made[earlier:]
 
 
