@@ -49,7 +49,8 @@ def check_thread_start() -> None:
         raise UsageError(
             "this call needs a thread, but uWSGI has yet to fork this process, and a thread could "
             "make the forked workers hang: set `lazy-apps = true` in uWSGI's settings, or make the "
-            "call in a worker and not during the import"
+            "call in a worker and not during the import. A module in `shared-import` is imported "
+            "before the fork even with `lazy-apps`"
         )
 
 
