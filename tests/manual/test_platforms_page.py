@@ -256,7 +256,6 @@ def test_one_variable_serves_for_years(
     (server.root / "var/backups").mkdir()
     for name, value in faketime_variables(server.root).items():
         monkeypatch.setenv(name, value)
-    monkeypatch.setenv("NO_FAKE_STAT", "1")
 
     for day in DAYS:
         monkeypatch.setenv("FAKETIME", f"+{day}d")

@@ -74,7 +74,6 @@ def site(tmp_path: Path, free_port: int) -> Iterator[Site]:
         **faketime_variables(tmp_path),
         "FAKETIME_TIMESTAMP_FILE": str(tmp_path / "clock"),
         "FAKETIME_NO_CACHE": "1",
-        "NO_FAKE_STAT": "1",
         "CIPHERMQ_HTTP__ADDRESS": "",
         "CIPHERMQ_PASSPHRASE": "a long random line",
     }

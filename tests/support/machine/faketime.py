@@ -28,6 +28,9 @@ def faketime_variables(directory: Path) -> dict[str, str]:
     return {
         "LD_PRELOAD": f"{real_sleep}:{LIBRARY}",
         "DONT_FAKE_MONOTONIC": "1",
+        # With shifted times of files, Python takes all bytecode for outdated and replaces it. Every
+        # other process of the suite would then compile it again too.
+        "NO_FAKE_STAT": "1",
         "FAKETIME_DISABLE_SHM": "1",
         "FAKETIME_FORCE_MONOTONIC_FIX": "0",
     }

@@ -70,7 +70,7 @@ class CaMachine:
         for name in reversed(list(self.node.running)):
             self.node.stop(name)
         self.node.environment |= faketime_variables(self.node.top)
-        self.node.environment |= {"FAKETIME": f"+{day}d", "NO_FAKE_STAT": "1"}
+        self.node.environment["FAKETIME"] = f"+{day}d"
 
     def _install(self, line: str) -> None:
         assert re.match(

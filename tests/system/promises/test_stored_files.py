@@ -153,8 +153,6 @@ def test_stored_groups_delays_large_payloads_and_audit_trail_are_read(stored: De
 
 @since_3_0
 def test_watched_rows_are_resent_after_the_broker_has_lost_its_data(stored: Deployment) -> None:
-    # The broker compares the times of its markers, which faketime would shift in each process.
-    stored.environment["NO_FAKE_STAT"] = "1"
     shutil.rmtree(stored.folder / "home/server/data")
     (stored.folder / "home/server/data").mkdir()
     stored.run("journal", "start-empty", "home/server", broker=False)

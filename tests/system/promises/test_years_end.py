@@ -54,6 +54,7 @@ def test_a_years_end_passes_without_a_restart(tmp_path: Path) -> None:
     clock.write_text("+0\n")
     os.mkfifo(lines)
     faked = {"LD_PRELOAD": LIBRARY, "FAKETIME_TIMESTAMP_FILE": str(clock), "FAKETIME_NO_CACHE": "1"}
+    faked["NO_FAKE_STAT"] = "1"  # for the reason in `faketime_variables`
     with (
         TemporaryDeployment(tmp_path / "stage", ["alice", "bob"], port=free_port()) as stage,
         os.fdopen(os.open(lines, os.O_RDWR), "w") as pipe,
