@@ -25,12 +25,15 @@ import pytest
 from ciphermq.testing.processes import CommandProcess, TemporaryDeployment, free_port
 from support.released import TODAY, environment
 from support.sql.databases import Database
+from support.suite.soak import sized
 from support.waiting import TIMEOUT
 
 pytestmark = [pytest.mark.extended, pytest.mark.slow]
 
 CLIENTS = ["shop", "lab", "billing", "archive", "printer"]
 KEYS = 16
+BACKLOG = sized(40, soak=200)
+"""The most sales that are under way. Each step of the upgrade waits until they have arrived."""
 
 SHOP = f"""
 import asyncio, os, signal
@@ -61,7 +64,7 @@ async def main():
         async with client.relay(outbox):
             while not stop.is_set():
                 # On a slow machine, the backlog must not grow without a limit.
-                if not os.path.exists("closed") and sold - reported() < 200:
+                if not os.path.exists("closed") and sold - reported() < {BACKLOG}:
                     sold = sell()
                 await asyncio.sleep(0.02)
         if not os.path.exists("closed"):
