@@ -37,8 +37,7 @@ class Item(NamedTuple):
 
 
 def listed_tests():
-    tables = tiers.gate_list().values()
-    return sorted({test for table in tables for tests in table.values() for test in tests})
+    return tiers.listed(*tiers.gate_list())
 
 
 @pytest.mark.parametrize(
@@ -54,6 +53,8 @@ def listed_tests():
         (Item("tests/manual/test_a.py::test_b", ("extended",)), None),
         (Item("tests/manual/test_listed.py::test_b", ("extended", "long")), "gate"),
         (Item("tests/manual/test_listed.py::test_b"), "everyday"),
+        (Item("tests/django/test_system.py::test_b", ("long",)), "everyday"),
+        (Item("tests/django/test_system.py::test_b", ("extended",), needs="cluster"), "gate"),
         (Item("tests/zmq/test_a.py::TestListed::test_b", ("long",)), "gate"),
         (Item("tests/zmq/test_a.py::test_listed[a::b]", ("long",)), "gate"),
         (Item("tests/zmq/test_a.py::test_listed_too", ("long",)), None),
@@ -63,7 +64,8 @@ def listed_tests():
 def test_a_test_is_in_the_one_tier_of_its_marks_and_its_folder(item, tier, monkeypatch):
     listed = ["tests/zmq/test_a.py::TestListed", "tests/zmq/test_a.py::test_listed"]
     table = {"a promise": listed, "a page": ["tests/manual/test_listed.py"]}
-    monkeypatch.setattr(tiers, "gate_list", lambda: {"subject": table})
+    systems = {"a system": ["tests/django/test_system.py"]}
+    monkeypatch.setattr(tiers, "gate_list", lambda: {"everyday": systems, "subject": table})
     found = [name for name in tiers.TIERS if tiers.selected([item], name)]
     assert found == ([tier] if tier else [])
 
@@ -119,7 +121,7 @@ def test_each_name_in_the_gates_list_selects_a_test():
     files = sorted({test.partition("::")[0] for test in listed_tests()})
     command = [sys.executable, "-m", "pytest", "--collect-only", "--quiet", *files]
     collected = subprocess.check_output(command, cwd=ROOT, text=True).splitlines()
-    assert set(listed_tests()) - set().union(*map(tiers.names_of, collected)) == set()
+    assert listed_tests() - set().union(*map(tiers.names_of, collected)) == set()
 
 
 def test_the_gate_keeps_each_extension_and_the_oldest_and_the_newest_stored_release():

@@ -37,10 +37,14 @@ def bob(broker: TemporaryBroker) -> sync.Client:
     return broker.connect_sync("bob")
 
 
+@pytest.fixture(scope="module")
+def admin(broker: TemporaryBroker) -> sync.Client:
+    return broker.connect_sync("admin")
+
+
 def test_queue_and_exchange_calls_raise_their_documented_errors(
-    broker: TemporaryBroker, bob: sync.Client
+    admin: sync.Client, bob: sync.Client
 ) -> None:
-    admin = broker.connect_sync("admin")
     bob.declare_queue("jobs", max_messages=5)
     bob.declare_exchange("news")
     bob.bind("news", "jobs")

@@ -107,12 +107,12 @@ def test_a_payload_is_sent_unchanged_with_a_warning(
     broker: TemporaryBroker, capsys: Capture, encoding: str, options: list[str], cause: str
 ) -> None:
     Path("text").write_bytes(payload := "zwölf\r\n".encode(encoding))
-    receiver = broker.connect_sync(encoding)
-    assert run(["send", encoding, "text", "-i", str(broker.identity("alice")), *options]) == 0
-    said = capsys.readouterr().err
-    assert cause in said
-    assert said.count("warning") == bool(cause)
-    assert [message.payload for message in receiver.receiver(limit=1)] == [payload]
+    with broker.connect_sync(encoding) as receiver:
+        assert run(["send", encoding, "text", "-i", str(broker.identity("alice")), *options]) == 0
+        said = capsys.readouterr().err
+        assert cause in said
+        assert said.count("warning") == bool(cause)
+        assert [message.payload for message in receiver.receiver(limit=1)] == [payload]
 
 
 def test_a_file_that_has_no_positions_is_still_sent_whole(
@@ -123,9 +123,9 @@ def test_a_file_that_has_no_positions_is_still_sent_whole(
 
     monkeypatch.setattr(Input, "read_start", read_start)
     Path("text").write_bytes(b"text")
-    receiver = broker.connect_sync("carol")
-    assert run(["send", "carol", "text", "--whole", "-i", str(broker.identity("alice"))]) == 0
-    assert [message.payload for message in receiver.receiver(limit=1)] == [b"text"]
+    with broker.connect_sync("carol") as receiver:
+        assert run(["send", "carol", "text", "--whole", "-i", str(broker.identity("alice"))]) == 0
+        assert [message.payload for message in receiver.receiver(limit=1)] == [b"text"]
 
 
 def test_a_passphrase_keeps_its_zero_bytes(capsys: Capture) -> None:

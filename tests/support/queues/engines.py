@@ -90,7 +90,6 @@ def cluster_cleanup() -> Iterator[Callable[[Callable[[], None]], None]]:
     """Runs a clean-up while the next test begins. Its error is raised at the end of the run."""
     started: list[Future[None]] = []
     with ThreadPoolExecutor(1) as pool:
-        pool.submit(int)  # starts the thread, which would otherwise count as a test's leftover
         yield lambda work: started.append(pool.submit(work))
     for each in started:
         each.result()
