@@ -6,7 +6,8 @@ import json
 import os
 import subprocess
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
@@ -16,7 +17,7 @@ from celery import Celery
 from celery_apps import Application, application
 from kombu_connections import wait_until
 
-from ciphermq import PostgresOutbox, Receipts
+from ciphermq import PostgresOutbox, Receipts, sync
 from ciphermq.errors import BatchTooLarge, UsageError
 from ciphermq.kombu import celery_hooks
 from ciphermq.kombu.tasks import TransactionalTask
@@ -199,6 +200,16 @@ def temporary() -> Iterator[TemporaryBroker]:
         yield broker
 
 
+type ClientOf = Callable[[str], sync.Client]
+
+
+@pytest.fixture
+def client_of(temporary: TemporaryBroker) -> Iterator[ClientOf]:
+    """Connects clients that end with the test, and not with the module's broker."""
+    with ExitStack() as stack:
+        yield lambda name: stack.enter_context(temporary.connect_sync(name))
+
+
 @pytest.fixture
 def project(
     temporary: TemporaryBroker, database: Database, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -240,7 +251,7 @@ def python(project: Application, *words: str, **environment: str) -> str:
 @pytest.mark.needs("django")
 @pytest.mark.timeout(600)
 def test_each_committed_task_has_its_effect_once(
-    project: Application, temporary: TemporaryBroker, database: Database
+    project: Application, client_of: ClientOf, database: Database
 ) -> None:
     python(project, "-m", "django", "migrate")
     order = json.loads(python(project, "-c", REQUESTS, CIPHERMQ_URL="cmq://localhost:1"))["order"]
@@ -251,7 +262,7 @@ def test_each_committed_task_has_its_effect_once(
     for name in "ab":
         project.wait_for(name, " ready.")
     project.start("relay", "django", "ciphermq_relay")
-    admin = temporary.connect_sync("admin")
+    admin = client_of("admin")
 
     def invoices() -> list[int]:
         return [n for (n,) in database.rows("SELECT order_id FROM shop_invoice ORDER BY 1")]
@@ -280,15 +291,15 @@ def test_each_committed_task_has_its_effect_once(
 @pytest.mark.needs("django")
 @pytest.mark.timeout(600)
 def test_with_receipts_a_task_that_the_broker_loses_is_sent_again(
-    project: Application, temporary: TemporaryBroker, database: Database
+    project: Application, client_of: ClientOf, database: Database
 ) -> None:
     tasks = TASKS.replace("receipts=True", "receipts=ciphermq.Receipts(resend_after=1)")
     assert tasks != TASKS
     (project.directory / "shop/tasks.py").write_text(tasks + MORE_TASKS)
     python(project, "-m", "django", "migrate")
     python(project, "-c", REQUESTS.partition("request =")[0] + CALLS_WITH_RECEIPTS)
-    admin = temporary.connect_sync("admin")
-    temporary.connect_sync("shop").declare_queue("receipted")
+    admin = client_of("admin")
+    client_of("shop").declare_queue("receipted")
     project.start("relay", "django", "ciphermq_relay")
     wait_until(lambda: admin.purge("receipted"), lambda: project.log("relay"), pause=0.2)
     words = ["worker", "-P", "solo", "-Q", "receipted", "--without-mingle"]
@@ -305,10 +316,10 @@ def test_with_receipts_a_task_that_the_broker_loses_is_sent_again(
 
 @pytest.mark.needs("django")
 def test_a_database_outage_costs_two_workers_no_delivery_attempt_and_one_warning_each(
-    project: Application, temporary: TemporaryBroker, database: Database
+    project: Application, client_of: ClientOf, database: Database
 ) -> None:
     python(project, "-m", "django", "migrate")
-    temporary.connect_sync("shop").declare_queue("once", max_tries=3)
+    client_of("shop").declare_queue("once", max_tries=3)
     words = ["worker", "-l", "info", "-c", "1", "--prefetch-multiplier", "1", "-Q", "once"]
     with psycopg.connect(url_of("postgres", database.server.port), autocommit=True) as server:
         server.execute(f"ALTER DATABASE {database.name} ALLOW_CONNECTIONS false")
@@ -373,7 +384,7 @@ def test_calls_that_would_not_be_in_the_transaction_are_refused(caller: Any) -> 
 
 
 def test_a_task_arrives_under_its_prefix_with_an_origin_that_its_sender_cannot_choose(
-    caller: Any, temporary: TemporaryBroker
+    caller: Any, client_of: ClientOf
 ) -> None:
     note, connection = caller
     note.app.conf.task_send_sent_event = True
@@ -383,7 +394,7 @@ def test_a_task_arrives_under_its_prefix_with_an_origin_that_its_sender_cannot_c
         with note.app.producer_or_acquire() as producer:  # as `celery beat` calls it
             note.apply_async(["periodic"], queue="notes", producer=producer)
         assert note.outbox.promised == 2
-        temporary.connect_sync("shop").drain(note.outbox, limit=TIMEOUT)
+        client_of("shop").drain(note.outbox, limit=TIMEOUT)
         message = queue.get(timeout=TIMEOUT)
     assert (message.headers["id"], message.payload[0]) == (sent.id, ["hello"])
     origin, _ = json.loads(message.properties[celery_hooks.ORIGIN])
@@ -391,10 +402,10 @@ def test_a_task_arrives_under_its_prefix_with_an_origin_that_its_sender_cannot_c
 
 
 def test_a_task_that_is_sent_again_while_it_runs_leaves_no_copy_at_the_broker(
-    caller: Any, temporary: TemporaryBroker, database: Database
+    caller: Any, client_of: ClientOf, database: Database
 ) -> None:
     note, connection = caller
-    shop, admin = temporary.connect_sync("shop"), temporary.connect_sync("admin")
+    shop, admin = client_of("shop"), client_of("admin")
     policy = Receipts(resend_after=1)
     note.outbox = outbox = PostgresOutbox(database.url, identity=shop.identity, receipts=policy)
 
