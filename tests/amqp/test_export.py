@@ -99,6 +99,7 @@ def billing(request, tmp_path, monkeypatch, scheduled):
     return Billing(tmp_path, monkeypatch, WRITERS[request.param], scheduled=scheduled)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("expired", [False, True], ids=["valid", "expired"])
 def test_the_record_of_another_copys_new_sealing_key_stays(billing, scheduled, expired):
     Identity.load(billing.at_home).rotate_key(clock.now_ms())
@@ -116,6 +117,7 @@ def test_the_record_of_another_copys_new_sealing_key_stays(billing, scheduled, e
     assert billing.has_exported(billing.at_home)
 
 
+@pytest.mark.extended
 def test_a_repeated_export_changes_nothing(billing):
     billing.wait(1)
     billing.renew(billing.at_home)
@@ -127,6 +129,7 @@ def test_a_repeated_export_changes_nothing(billing):
         assert billing.exported.key_id == renewed.key_id
 
 
+@pytest.mark.extended
 def test_the_record_of_a_key_that_was_deleted_here_gives_way(billing):
     billing.write(billing.at_home)
     former = billing.exported.key_id
@@ -173,6 +176,7 @@ def test_a_version_from_a_clock_that_was_ahead_is_exceeded(billing):
     assert billing.exported.version > postdated.version
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("revoked", [False, True], ids=["replaced", "revoked"])
 def test_the_record_of_a_former_certificate_key_gives_way_and_never_returns(billing, revoked):
     billing.plant(Identity.load(billing.at_home).signer, MAX_VERSION)

@@ -97,6 +97,7 @@ def test_an_identity_that_nobody_accepts_seals_nothing(tmp_path: Path) -> None:
             one.seal(b"1")
 
 
+@pytest.mark.extended
 def test_an_export_keeps_a_newer_crl_and_the_files_of_another_ca(tmp_path: Path) -> None:
     company = Company(tmp_path / "one")
     company.deployment.revoke("eve")

@@ -41,6 +41,7 @@ def company(tmp_path: Path) -> Company:
     return Company(tmp_path)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("cache_lifetime", [0, 300])
 @pytest.mark.parametrize("available", [False, True])
 def test_nothing_is_sealed_to_a_cached_key_that_is_revoked(
@@ -112,6 +113,7 @@ def make_group(company: Company, owner: str, *members: str) -> str:
     return f"{owner}/team"
 
 
+@pytest.mark.extended
 def test_nothing_is_sealed_to_a_group_key_that_a_revoked_member_has(company: Company) -> None:
     group = make_group(company, "billing", "eve")
     before = company.sealer(to=group).seal(b"before").body
@@ -121,6 +123,7 @@ def test_nothing_is_sealed_to_a_group_key_that_a_revoked_member_has(company: Com
     assert company.opener().open(before).body == b"before"
 
 
+@pytest.mark.extended
 def test_only_a_members_missing_record_stops_a_consumer(company: Company) -> None:
     """RabbitMQ can put a message for any group into any queue."""
     group = make_group(company, "eve", "shop")

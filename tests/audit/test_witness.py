@@ -24,6 +24,8 @@ from support.queues.broker import running_broker
 from support.queues.deployment import make_deployment
 from support.security.trails import rewrite
 
+pytestmark = pytest.mark.extended
+
 BROKER = "cmq://localhost:7443"
 HOUR_MS = 3_600_000
 

@@ -72,6 +72,7 @@ def users_database(tmp_path):
     return file
 
 
+@pytest.mark.extended
 def test_roots_trial_of_a_service_leaves_only_files_of_the_databases_owner(users_database):
     engine = create_engine(f"sqlite:///{users_database}", poolclass=NullPool)
     with TemporaryBroker() as broker:
@@ -143,6 +144,7 @@ def test_the_broker_gets_no_identity_that_is_exported_in_its_directory(tmp_path)
     assert file.stat().st_uid == 0
 
 
+@pytest.mark.long
 def test_a_unit_that_cannot_reach_its_files_is_refused(tmp_path, monkeypatch, capsys):
     deployment = make_deployment(tmp_path / "person" / "work", ["bob"])
     home = ["--home", str(deployment.home)]
@@ -175,6 +177,7 @@ def test_root_still_reads_a_configuration_with_a_key_service(tmp_path, capsys):
     )
 
 
+@pytest.mark.extended
 def test_the_first_process_ends_on_sigterm(tmp_path, free_port):
     unshare = ["unshare", "--pid", "--fork", "--kill-child"]
     if sys.platform != "linux" or subprocess.run([*unshare, "true"], check=False).returncode:

@@ -30,6 +30,7 @@ def test_the_help_is_that_of_the_whole_application(word, capsys):
     assert "receive" in quick
 
 
+@pytest.mark.long
 def test_send_loads_neither_the_server_nor_other_commands(tmp_path):
     program = (
         "import sys\n"

@@ -90,6 +90,7 @@ def test_a_receiver_that_is_stopped_has_acknowledged_what_it_showed(
     assert ready(capsys) == 0
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("broker")
 def test_standard_input_is_sent(commands: list[Command], capsys: Capture) -> None:
     for words, lines in (["send", "bob", "-"], b"one\ntwo"), (["send", "bob"], b"three\n"):
@@ -100,6 +101,7 @@ def test_standard_input_is_sent(commands: list[Command], capsys: Capture) -> Non
     assert ready(capsys) == 3
 
 
+@pytest.mark.long
 def test_ctrl_c_ends_a_sender_that_waits_for_input(commands: list[Command], broker: Broker) -> None:
     sender = Command("send", "bob", identity="alice")
     commands.append(sender)
@@ -115,6 +117,7 @@ def test_ctrl_c_ends_a_sender_that_waits_for_input(commands: list[Command], brok
     assert re.fullmatch(rb"ciphermq: [123] \w+ confirmed\n", err)
 
 
+@pytest.mark.long
 def test_commands_that_start_before_the_broker_wait_for_it(
     commands: list[Command],
     deployment: Deployment,
@@ -163,6 +166,7 @@ def test_a_receiver_that_waits_for_the_broker_can_be_stopped(
     assert receiver.end(number) == (status, b"", b"")
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("broker")
 def test_a_reader_that_leaves_ends_the_receiver(
     commands: list[Command], tmp_path: Path, capsys: Capture
@@ -181,6 +185,7 @@ def test_a_reader_that_leaves_ends_the_receiver(
     assert ready(capsys) >= 99_999
 
 
+@pytest.mark.long
 def test_at_a_terminal_it_shows_progress_and_what_is_promised(
     deployment: Deployment, broker: Broker, tmp_path: Path
 ) -> None:
@@ -208,6 +213,7 @@ def test_at_a_terminal_it_shows_progress_and_what_is_promised(
         assert terminal.wait() == 0
 
 
+@pytest.mark.long
 def test_a_broker_that_is_backed_up_while_it_runs_comes_back(
     deployment: Deployment,
     broker: Broker,
@@ -276,6 +282,7 @@ def test_completion_knows_the_identities(
     assert completed(f"ciphermq receive --home {deployment.home} -i b") == ["bob"]
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("broker")
 def test_a_passphrase_is_asked_for_beside_a_pipe(deployment: Deployment, tmp_path: Path) -> None:
     """Standard input has what is sent, so the question goes to the terminal itself."""

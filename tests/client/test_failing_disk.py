@@ -23,6 +23,8 @@ from ciphermq.identity.sealing_keys import KEY_SUFFIX
 from support.queues.broker import Broker
 from support.queues.deployment import Deployment, now_ms
 
+pytestmark = pytest.mark.extended
+
 FOR_EVER = 1 << 62
 
 

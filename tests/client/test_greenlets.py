@@ -11,7 +11,7 @@ import pytest
 from support.sql.databases import Database, django_settings
 from support.waiting import TIMEOUT
 
-pytestmark = pytest.mark.extended
+pytestmark = pytest.mark.long
 
 PATCHES = {
     "gevent": "from gevent import monkey; monkey.patch_all()",

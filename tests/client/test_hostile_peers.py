@@ -28,6 +28,8 @@ from support.queues.clients import Join
 from support.security.adversary_kit import batch, enqueue, key_of
 from support.waiting import TIMEOUT
 
+pytestmark = pytest.mark.extended
+
 GROUP = "bob/jobs"
 
 
@@ -76,7 +78,6 @@ async def test_a_removed_member_speaks_for_no_group_once_the_new_record_was_seen
     assert not await alice._key_cache.speaks_for("admin", GROUP)
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("kind", [WaitTimeout, InternalError])
 async def test_an_invented_key_stops_no_receiver_that_cant_ask_its_broker(
     broker: Broker,

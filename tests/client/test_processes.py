@@ -57,6 +57,7 @@ def status_of(child):
 """
 
 
+@pytest.mark.long
 def test_a_forked_child_leaves_its_parents_connection_alone(run: Run) -> None:
     assert (
         run("""
@@ -272,6 +273,7 @@ print(sorted({"cryptography", "msgspec", "ciphermq.client.client"} & set(sys.mod
     assert (ended.stdout, ended.stderr) == ("[]\n", "")
 
 
+@pytest.mark.long
 def test_the_blocking_client_works_under_gevent(run: Run) -> None:
     """Greenlets share clients, and go on while one of them waits."""
     pytest.importorskip("gevent")

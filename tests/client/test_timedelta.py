@@ -31,6 +31,7 @@ def test_zeromq_timeouts_take_a_timedelta() -> None:
     assert Timeouts(idle=HOUR, handshake=MOMENT) == Timeouts(idle=3600, handshake=0.001)
 
 
+@pytest.mark.extended
 async def test_a_client_takes_a_timedelta_for_its_durations(
     alice: Client, bob: Client, tmp_path: Path
 ) -> None:

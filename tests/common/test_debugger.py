@@ -14,6 +14,8 @@ import pytest
 from ciphermq._common.process import debugger
 from support.waiting import TIMEOUT
 
+pytestmark = pytest.mark.extended
+
 # Each finaliser lets the other threads run, and so return from the frames that are being read.
 BUSY_PROGRAM = """
 import bdb, gc, os, threading, time

@@ -48,6 +48,7 @@ def test_a_failure_names_its_cause_and_never_the_secret(command: str, says: str)
     assert SECRET not in repr(caught.value.__context__)
 
 
+@pytest.mark.extended
 @settings(max_examples=25)
 @given(st.binary(max_size=40))
 def test_any_output_is_a_line_or_a_failure(output: bytes) -> None:

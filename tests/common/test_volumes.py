@@ -16,6 +16,8 @@ import pytest
 
 from ciphermq._common import disk, volumes
 
+pytestmark = pytest.mark.extended
+
 FILES = ("admin/key", "ca/certificate", "notes", "server/config", "server/key")
 LAST = ("server/config", "ca/certificate")
 

@@ -30,6 +30,8 @@ from support.sql.databases import Database, django_settings, url_of
 from support.sql.postgres import PASSWORD, USER, Postgres, required_binaries
 from support.waiting import until
 
+pytestmark = pytest.mark.extended
+
 TABLES = TableSet("notes", ["CREATE TABLE ciphermq_notes ()"], failure=StoreError)
 PLACE = "SELECT current_setting('search_path'), current_user::text, current_database()::text"
 ROLE = "pg_read_all_data"
@@ -192,7 +194,6 @@ def test_an_engine_with_asyncpg_ignores_what_asyncpg_ignores(
     assert "env" not in place_of(engine_of("asyncpg", url))[0]
 
 
-@pytest.mark.extended
 def test_a_refused_client_certificate_is_a_permanent_error() -> None:
     """In TLS 1.3 the server's alert comes after the client's handshake has ended."""
     server = Postgres(required_binaries())
@@ -214,7 +215,6 @@ def test_a_refused_client_certificate_is_a_permanent_error() -> None:
         until(is_refused)  # the server's reset can overtake its alert
 
 
-@pytest.mark.extended
 def test_the_systems_cas_verify_the_servers_name(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -345,6 +345,7 @@ async def test_of_two_workers_with_one_message_one_has_its_effect(
     assert shop.column("invoices") == ["chairs"]
 
 
+@pytest.mark.long
 @everywhere
 async def test_many_workers_share_one_inbox(shop: Shop) -> None:
     late, *workers = [await shop.service() for _ in range(4)]
@@ -365,6 +366,7 @@ async def test_many_workers_share_one_inbox(shop: Shop) -> None:
     assert shop.column("invoices") == ordered
 
 
+@pytest.mark.long
 @on_postgres
 @pytest.mark.parametrize("level", ["REPEATABLE READ", "SERIALIZABLE"])
 async def test_stricter_isolation_levels_repeat_no_effect(shop: Shop, level: str) -> None:
@@ -395,6 +397,7 @@ async def test_stricter_isolation_levels_repeat_no_effect(shop: Shop, level: str
 # --- PgBouncer and failover -----------------------------------------------------------------------
 
 
+@pytest.mark.long
 @on_postgres
 async def test_outbox_and_inbox_work_behind_pgbouncer_in_transaction_mode(shop: Shop) -> None:
     assert isinstance(shop.where, Database)

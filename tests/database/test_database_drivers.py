@@ -20,6 +20,8 @@ from ciphermq.database.schema import TableSet
 from ciphermq.errors import StoreError, UsageError
 from support.sql.databases import DRIVERS, Application, Database, application
 
+pytestmark = pytest.mark.extended
+
 TABLES = TableSet("notes", ["CREATE TABLE ciphermq_notes (n bigint UNIQUE)"], failure=StoreError)
 INSERT = "INSERT INTO ciphermq_notes VALUES ($1::bigint)"
 
@@ -227,7 +229,6 @@ async def test_a_transaction_begins_inside_djangos_test_case(
     assert notes(database) == []
 
 
-@pytest.mark.extended
 def test_a_program_without_postgresql_imports_none_of_it() -> None:
     program = (
         "import sys, ciphermq.sync\n"

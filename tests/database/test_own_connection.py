@@ -26,6 +26,8 @@ from ciphermq.testing.processes import free_port
 from support.sql.databases import Database, url_of
 from support.sql.postgres import PASSWORD, database_link
 
+pytestmark = pytest.mark.extended
+
 FIRST = "CREATE TABLE ciphermq_notes (n bigint);\nCREATE INDEX ON ciphermq_notes (n);"
 OLD = TableSet("notes", [FIRST], failure=StoreError)
 NEW = TableSet("notes", [FIRST, "ALTER TABLE ciphermq_notes ADD m bigint"], failure=StoreError)
@@ -110,7 +112,6 @@ def test_a_repeated_query_keeps_role_and_isolation_level(
         assert connection.read(query("SELECT current_setting($1::text)", name)) == [(value,)]
 
 
-@pytest.mark.extended
 async def test_a_server_that_stops_answering_is_a_temporary_error(
     own: OwnConnection, database: Database
 ) -> None:

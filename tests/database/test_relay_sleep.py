@@ -358,6 +358,7 @@ async def test_the_rounds_of_a_sleeping_relay_query_for_no_rows(
             assert queries == []
 
 
+@pytest.mark.long
 async def test_a_relay_of_the_previous_release_finds_a_commit(
     alice, bob, database, box, previous_release
 ):

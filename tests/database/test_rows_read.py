@@ -215,6 +215,7 @@ def until_reviewed(log):
     return "".join(parts)
 
 
+@pytest.mark.long
 def test_no_statement_for_a_message_or_a_poll_reads_a_backlog(explaining, monkeypatch):
     database = explaining
     monkeypatch.setattr(capacity, "_COUNT_AFTER_MS", 10**8)  # a count is meant to read its route
@@ -285,6 +286,7 @@ WEEK = f"""
 """
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("statistics", ["four hours old", *STATISTICS])
 async def test_no_periodic_statement_reads_a_weeks_messages(
     explaining, deployment, monkeypatch, statistics
@@ -337,6 +339,7 @@ def rows_read(node, table):
     return own * is_scan + sum(rows_read(child, table) for child in node.get("Plans", ()))
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("no_periodic_jobs")
 def test_a_receipt_searches_only_the_key_of_its_own_subscriber(explaining):
     database, bookings = explaining, 5

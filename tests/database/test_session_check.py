@@ -157,6 +157,7 @@ def test_other_dropped_settings_are_named_without_their_values(database, log_in,
     assert "hunter2" not in logged
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     "options",
     [

@@ -102,6 +102,7 @@ def closed_home(files):
     home.chmod(0o700)
 
 
+@pytest.mark.long
 @pytest.mark.forks
 def test_each_sslmode_means_what_it_means_with_an_empty_home(server, files, closed_home):
     urls = {

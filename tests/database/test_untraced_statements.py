@@ -4,12 +4,15 @@ from __future__ import annotations
 
 from contextlib import closing
 
+import pytest
 from opentelemetry import context
 
 from ciphermq.client.outbox.postgres.postgres_tables import TABLES
 from ciphermq.database.connection import OwnConnection
 from ciphermq.database.operations import Operation, Sql
 from support.sql.databases import Database
+
+pytestmark = pytest.mark.extended
 
 
 def is_suppressed() -> bool:

@@ -119,6 +119,7 @@ def python(database: Database, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) 
     return run
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("runner", "success"),
     [
@@ -136,6 +137,7 @@ def test_a_projects_tests_leave_nothing_behind(
     assert database.rows(left, f"test_{database.name}") == []
 
 
+@pytest.mark.long
 def test_the_projects_own_migration_of_the_tables_can_stay(
     python: Python, database: Database, tmp_path: Path
 ) -> None:
@@ -172,6 +174,7 @@ def test_tables_are_taken_over_and_the_relay_sends_their_messages(
     assert database.rows("SELECT FROM ciphermq_outbox_retained") == []
 
 
+@pytest.mark.long
 def test_the_relay_says_why_it_cannot_start(python: Python, tmp_path: Path) -> None:
     (tmp_path / "shop/tasks.py").write_text(OUTBOX.replace('"shop"', '"./nobody"'))
     causes = {

@@ -10,7 +10,7 @@ import pytest
 from support.sql.databases import django_settings
 from support.user.pages import programs
 
-pytestmark = pytest.mark.extended
+pytestmark = pytest.mark.long
 
 (GUIDE,) = programs("services/testing", heading="Stay inside the test's transaction")
 

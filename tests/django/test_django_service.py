@@ -174,6 +174,7 @@ def python(words):
     return done.stdout
 
 
+@pytest.mark.long
 def test_the_guides_test_leaves_no_persistent_connection(project, database):
     with Path("billing/settings.py").open("a") as settings:
         settings.write("\nDATABASES['default'] |= {'OPTIONS': {}, 'CONN_MAX_AGE': 600}")
@@ -196,6 +197,7 @@ def test_pytest_django_tests_a_service(project, database):
     assert database.rows(left, f"test_{database.name}") == []
 
 
+@pytest.mark.long
 def test_hooks_can_query_with_psycopg2(project, database):
     Path("billing/settings.py").write_text(
         "import sys; sys.modules['psycopg'] = None\n"

@@ -4,9 +4,12 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 EXAMPLE = Path(__file__).resolve().parents[2] / "examples" / "billing"
 
 
+@pytest.mark.extended
 def test_each_order_gets_one_invoice(tmp_path: Path) -> None:
     words = [sys.executable, EXAMPLE / "demo.py"]
     done = subprocess.run(words, cwd=tmp_path, capture_output=True, text=True, check=False)

@@ -9,6 +9,8 @@ import pytest
 
 from support.sql.postgres import required_binaries
 
+pytestmark = pytest.mark.extended
+
 ROOT = Path(__file__).resolve().parents[2]
 
 

@@ -15,6 +15,8 @@ from support.sql.postgres import required_binaries
 from support.user.pages import ROOT, programs
 from support.user.terminals import Terminals
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.fixture
 def terminals(tmp_path: Path) -> Iterator[Terminals]:
@@ -63,7 +65,6 @@ def test_an_example_runs_without_the_calls_of_linux(terminals, example, block, r
     check_readme(terminals, example, block, PYTHONPATH=like_macos, FULL_SYNCS=syncs)
 
 
-@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.timeout(580)
 def test_the_proxys_example_moves_a_virtual_host(terminals: Terminals) -> None:

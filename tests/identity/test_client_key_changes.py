@@ -16,7 +16,7 @@ from support.key_changes.holder import CLIENTS, Holder, NotSent
 from support.key_changes.with_broker import WithBroker
 from support.waiting import TIMEOUT
 
-pytestmark = pytest.mark.extended
+pytestmark = pytest.mark.long
 
 
 class ClientProgram:

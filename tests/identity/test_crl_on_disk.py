@@ -17,6 +17,8 @@ from ciphermq.identity.files import CRL
 from support.machine.mounts import project, secret_of
 from support.queues.deployment import make_deployment
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.mark.parametrize("is_mounted", [False, True], ids=["directory", "mount"])
 def test_a_newer_crl_on_disk_is_used_after_the_brokers_crl_has_come_first(

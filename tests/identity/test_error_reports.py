@@ -46,14 +46,14 @@ def test_damaged_files_and_a_failing_disk_reveal_no_secret(tmp_path: Path, free_
     }
 
 
-@pytest.mark.extended
+@pytest.mark.long
 def test_failures_with_a_token_reveal_neither_the_pin_nor_a_secret(tmp_path: Path) -> None:
     softhsm.require()
     expected = {"load", "encrypt", "wrong PIN", "unusable PIN"}
     assert reported_operations("token", tmp_path) == expected
 
 
-@pytest.mark.extended
+@pytest.mark.long
 def test_an_interrupted_login_reveals_no_fetched_password(tmp_path: Path) -> None:
     assert reported_operations("database", tmp_path) == {"psycopg", "asyncpg"}
 

@@ -38,6 +38,8 @@ from support.queues.broker import Broker, running_broker
 from support.queues.deployment import Deployment, make_deployment, now_ms
 from support.waiting import TIMEOUT, until_async
 
+pytestmark = pytest.mark.extended
+
 Mount = Callable[[str], Path]
 LATER_MS = 2000
 """Certificates count in seconds."""
@@ -405,7 +407,6 @@ async def test_a_running_server_takes_up_swapped_files(
 # --- a state directory that is full or read-only --------------------------------------------------
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("fault", ["full", "read-only"])
 async def test_traffic_with_pinned_clients_goes_on_and_an_alert_fires(
     deployment: Deployment, broker: Broker, mount: Mount, state_disk: Volume, fault: str

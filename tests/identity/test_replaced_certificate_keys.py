@@ -30,6 +30,8 @@ from support.released import environment
 from support.security.replaced_keys import change_key, copy_of, key_of, signing_key
 from support.waiting import TIMEOUT, until_async
 
+pytestmark = pytest.mark.extended
+
 HOUR_MS = 3_600_000
 
 RELEASED_WORKER = """
@@ -92,7 +94,6 @@ async def run_released_worker(source, url, identity):
 # --- today's clients and broker -------------------------------------------------------------------
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("lost", [False, True])
 @pytest.mark.parametrize("first", list(product(["old", "new"], repeat=2)), ids="-".join)
 async def test_the_later_key_stays_in_whichever_order_the_copies_start(
@@ -199,7 +200,6 @@ async def test_a_later_key_counts_until_its_certificate_expires(
     assert await stored_key(broker) == key_of(old if expired == "certificate" else new)
 
 
-@pytest.mark.extended
 async def test_keys_renew_fails_on_a_replaced_copy(broker, deployment, tmp_path):
     old, new = change_key(deployment, tmp_path)
     for identity, fails in [(old, False), (new, False), (old, True)]:
@@ -228,7 +228,6 @@ async def test_an_earlier_key_never_replaces_the_record_of_a_group(broker, deplo
     assert await broker.catalog.get_key("bob/jobs") == record
 
 
-@pytest.mark.extended
 async def test_the_later_key_returns_after_a_restore(broker, deployment, tmp_path, schedule):
     old, new = change_key(deployment, tmp_path)
     await register(broker.url, old)
@@ -276,7 +275,7 @@ def test_the_error_for_a_later_key_gives_its_fingerprint(deployment, tmp_path):
 # --- the previous release -------------------------------------------------------------------------
 
 
-@pytest.mark.extended
+@pytest.mark.long
 async def test_a_released_worker_whose_record_loses_keeps_running(
     broker, deployment, tmp_path, schedule, previous_release
 ):

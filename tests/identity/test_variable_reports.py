@@ -12,10 +12,11 @@ import pytest
 from support.security.self_renewal import enrolled_deployment
 from support.security.variables import Platform, platform, value_of
 
+pytestmark = pytest.mark.long
+
 __all__ = ["platform"]
 
 
-@pytest.mark.extended
 def test_no_report_has_the_value_or_its_keys(
     tmp_path: Path, platform: Platform, free_port: int
 ) -> None:

@@ -41,6 +41,8 @@ from support.security.self_renewal import (
 )
 from support.waiting import until_async
 
+pytestmark = pytest.mark.extended
+
 __all__ = ["calendar"]
 
 
@@ -108,7 +110,6 @@ async def test_a_postdated_crl_revokes_the_broker(deployment: Deployment, broker
         await connect(broker.url, identity=deployment.load("alice"))
 
 
-@pytest.mark.extended
 async def test_a_broker_with_a_postdated_crl_serves_all_but_the_revoked(tmp_path: Path) -> None:
     made = enrolled_deployment(tmp_path, ["alice", "bob"], days_ago=1)
     async with running_broker(made) as broker:
@@ -153,7 +154,6 @@ async def test_a_ca_with_a_wrong_clock_spoils_no_mount_and_no_later_run(
     assert not authority.enrolment.recovers(ago(-29))
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("deletes", [False, True])
 async def test_another_copy_takes_over_after_all_clocks_were_ahead(
     deployment: Deployment, broker: Broker, calendar: Calendar, tmp_path: Path, deletes: bool

@@ -43,6 +43,7 @@ def test_identities_share_nothing(connect: Connect) -> None:
     assert [link.client.name for link in links] == ["shop", "bob"]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("end", ["release", "collect", "drop"])
 def test_a_connection_ends_without_the_others(connect: Connect, broker: Broker, end: str) -> None:
     staying = connect(path=end)
@@ -77,6 +78,7 @@ def test_the_last_dropped_connection_closes_the_client(connect: Connect, broker:
     wait_until(lambda: not thread.is_alive() and not broker.server.context.sessions)
 
 
+@pytest.mark.extended
 def test_a_new_connection_fails_while_the_broker_is_unavailable() -> None:
     with TemporaryBroker() as broker:
         connection = Connection(f"{broker.url}?identity={broker.identity('shop')}")
@@ -113,6 +115,7 @@ def test_only_the_newest_result_queues_are_kept_alive(
     wait_until(lambda: [broker.engine.queue(name).consumers for name in names] == [1, 1, 0, 1])
 
 
+@pytest.mark.extended
 def test_a_thread_for_each_request_gets_its_result(
     connect: Connect, broker: Broker, monkeypatch: pytest.MonkeyPatch
 ) -> None:

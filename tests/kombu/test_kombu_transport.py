@@ -33,6 +33,7 @@ pytestmark = pytest.mark.both_engines
 # --- exchanges and queues -------------------------------------------------------------------------
 
 
+@pytest.mark.extended
 def test_exchanges_route_as_in_amqp(connect: Connect) -> None:
     connection = connect(path="routing")
     topic, fanout = Exchange("t", "topic"), Exchange("f", "fanout")
@@ -110,6 +111,7 @@ def test_events_that_cannot_be_sent_are_logged_once(
     assert caplog.text.count("no client 'later'") == 1
 
 
+@pytest.mark.extended
 def test_short_lived_queues_go_with_their_program(connect: Connect, broker: Broker) -> None:
     connection = connect(path="short")
     queue = Queue("mine", exclusive=True)(connection)
@@ -129,6 +131,7 @@ def test_short_lived_queues_go_with_their_program(connect: Connect, broker: Brok
         queue(connect(path="short")).queue_declare(passive=True)
 
 
+@pytest.mark.extended
 def test_a_control_queue_goes_with_the_last_worker_of_its_name(connect: Connect) -> None:
     # The timeouts differ, so that the connections have separate clients, as two processes would.
     workers = [connect(path="named", options=f"&timeout={seconds}") for seconds in (60, 61)]
@@ -164,6 +167,7 @@ def test_a_queue_can_be_counted_fetched_from_and_purged(connect: Connect, broker
     assert queue.get() is None
 
 
+@pytest.mark.extended
 def test_requeueing_a_fetched_message_is_no_delivery_attempt(connect: Connect) -> None:
     connection = connect(path="looking")
     queue = Queue("q")(connection)
@@ -331,6 +335,7 @@ def test_a_message_that_the_broker_has_taken_back_is_not_passed_to_the_applicati
     assert sorted(others + [message.payload for message in got]) == list(range(20))
 
 
+@pytest.mark.extended
 @client_only
 def test_other_clients_cannot_send_tasks(
     connect: Connect, broker: Broker, deployment: Deployment
@@ -346,6 +351,7 @@ def test_other_clients_cannot_send_tasks(
     broker.run(broker.holds("dead.strangers.q", 1, 0))
 
 
+@pytest.mark.extended
 def test_two_identities_share_the_queues(connect: Connect) -> None:
     web = connect("web", path="shared", options="&to=web,worker")
     worker = connect("worker", path="shared", options="&to=web,worker")
@@ -445,6 +451,7 @@ def test_a_closed_port_raises_connect_failed(deployment: Deployment) -> None:
             Connection(url).transport.establish_connection()
 
 
+@pytest.mark.extended
 @client_only
 def test_a_producer_goes_on_after_kombu_has_dropped_its_connection(connect: Connect) -> None:
     connection, queue = connect(), Queue("q")

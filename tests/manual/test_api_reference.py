@@ -213,6 +213,7 @@ def sections_by_anchor() -> dict[str, str]:
     return dict(zip(map(anchor_of, parts[1::2]), parts[2::2], strict=True))
 
 
+@pytest.mark.extended
 def test_each_text_of_a_method_is_in_its_section_or_at_most_two_links_away() -> None:
     sections = sections_by_anchor()
     methods = [

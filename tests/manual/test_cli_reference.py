@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import re
 
+import pytest
+
 from docs.cli_reference import command_page, commands
 
 
+@pytest.mark.extended
 def test_each_command_leads_to_exactly_its_own_arguments_and_options() -> None:
     parts = re.split(r"^#+ (.+)\n", command_page(), flags=re.MULTILINE)
     sections = dict(zip(parts[1::2], parts[2::2], strict=True))

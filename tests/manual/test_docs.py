@@ -172,6 +172,7 @@ def test_tests_that_a_page_names_exist(page: Path) -> None:
     ] == []
 
 
+@pytest.mark.extended
 def test_generated_pages_are_current() -> None:
     pages = generator().pages().items()
     stale = [name for name, text in pages if (ROOT / "docs/reference" / name).read_text() != text]

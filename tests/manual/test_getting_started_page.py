@@ -28,6 +28,7 @@ def on_a_free_port(init: str) -> str:
     return init.replace("ciphermq init", f"ciphermq init --port {free_port()}")
 
 
+@pytest.mark.extended
 def test_the_readmes_commands_bill_an_order(terminals: Terminals) -> None:
     readme = ROOT / "README.md"
     start, send, grep = commands(readme, "Write a service")
@@ -46,6 +47,7 @@ def test_the_readme_starts_the_ready_made_programs_as_their_guide_does() -> None
     assert shown == commands("start/sender-and-receiver", "Send a line")
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_the_tutorial_bills_both_orders(terminals: Terminals) -> None:
     both, chairs, only_shop, *later = commands("start/tutorial")

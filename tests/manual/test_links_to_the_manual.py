@@ -29,6 +29,7 @@ def broken(links: Iterable[str]) -> set[str]:
     return found
 
 
+@pytest.mark.extended
 @pytest.mark.usefixtures("previous_release")  # skips the test if the clone lacks the commit
 def test_the_links_of_the_previous_release_still_lead_somewhere() -> None:
     search = ["git", "grep", "-h", "--only-matching", "-E", LINK, RELEASES[-1], "--", *FOLDERS]

@@ -31,7 +31,7 @@ from support.sql.postgres import required_binaries
 from support.user.bench_tables import assert_as_in_the_manual
 from support.waiting import TIMEOUT, scaled
 
-pytestmark = pytest.mark.extended
+pytestmark = pytest.mark.long
 with_nats = pytest.mark.skipif(
     shutil.which("nats-server") is None,
     reason="needs nats-server (Debian: apt install nats-server)",

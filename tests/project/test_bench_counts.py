@@ -10,7 +10,7 @@ import pytest
 
 from bench.helpers import everyday_counts
 
-pytestmark = pytest.mark.extended
+pytestmark = pytest.mark.long
 
 PROGRAM = """
 import sys, threading, uvloop

@@ -10,7 +10,7 @@ import pytest
 from bench.__main__ import TOPICS, explained
 from bench.helpers import drivers
 
-pytestmark = pytest.mark.extended
+pytestmark = pytest.mark.long
 
 PARTS = {"transactions": [drivers]}
 """The other modules to which a topic passes its options."""

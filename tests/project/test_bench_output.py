@@ -12,7 +12,7 @@ from bench.helpers import machine, markdown
 from bench.helpers.everyday_ends import Extent, _in_loops
 from support.user.bench_tables import assert_as_in_the_manual
 
-pytestmark = pytest.mark.extended
+pytestmark = pytest.mark.long
 
 
 def test_every_topic_formats_its_result() -> None:

@@ -18,7 +18,7 @@ from bench.topics import transactions
 from support.sql.postgres import required_binaries
 from support.user.bench_tables import assert_as_in_the_manual
 
-pytestmark = pytest.mark.extended
+pytestmark = pytest.mark.long
 
 
 @pytest.mark.soak

@@ -52,6 +52,7 @@ def build(code: str, source: Path, target: Path, compiler: str = "") -> Path:
     return made
 
 
+@pytest.mark.long
 def test_a_source_archive_has_what_its_wheel_is_compiled_from(tmp_path: Path) -> None:
     archive = build(_ARCHIVE, ROOT, tmp_path / "archive")
     subprocess.run(["tar", "-xf", archive, "-C", tmp_path], check=True)
@@ -74,6 +75,7 @@ def compiled_in(wheel: Path) -> set[str]:
     return {name.partition(".")[0] for name in names if name.endswith(".so")}
 
 
+@pytest.mark.long
 def test_a_compiler_that_knows_c23_only_as_a_draft_compiles_the_modules(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

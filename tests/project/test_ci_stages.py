@@ -12,6 +12,8 @@ import pytest
 from support import released
 from support.user.pages import DOCS, ROOT, section
 
+pytestmark = pytest.mark.extended
+
 STAGES = re.findall(r"^STAGES=\((.*)\)", (ROOT / ".ci/run").read_text(), re.MULTILINE)[0].split()
 
 

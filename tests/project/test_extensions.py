@@ -80,12 +80,14 @@ def test_a_broken_import_is_not_taken_for_a_deleted_extension() -> None:
     assert not isinstance(raised.value, NotInstalled)
 
 
+@pytest.mark.long
 def test_the_demo_runs_without_any_extension(core: Copy) -> None:
     done = core.command("demo --messages 200 --no-kill --json")
     assert done.returncode == 0, done.stdout + done.stderr
     assert json.loads(done.stdout)
 
 
+@pytest.mark.long
 def test_the_cores_tests_import_no_extension(core: Copy) -> None:
     done = core.run("-m", "pytest", str(TESTS), "--collect-only", "-qq", "-p", "no:cacheprovider")
     assert done.returncode == 0, done.stdout[-4000:]
@@ -105,6 +107,7 @@ RABBITMQ = {
 SERVING = {"CIPHERMQ_SERVER__ADDRESS": "127.0.0.1:0", "CIPHERMQ_HTTP__ADDRESS": ""}
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("line", "variables", "extension"),
     [
@@ -145,6 +148,7 @@ for path in sorted(pathlib.Path("source/ciphermq", sys.argv[1]).rglob("*.py")):
 """
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("extension", BUILDS_ON)
 def test_an_extension_needs_only_those_that_it_builds_on(tmp_path: Path, extension: str) -> None:
     copy = Copy(tmp_path, sorted(BUILDS_ON.keys() - {extension, *BUILDS_ON[extension]}))

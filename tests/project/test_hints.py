@@ -55,6 +55,7 @@ def test_a_word_with_unprintable_characters_survives_a_messages_escaping(word: s
     assert subprocess.check_output(["/bin/sh", "-c", command]) == os.fsencode(word)
 
 
+@pytest.mark.long
 def test_suggested_commands_quote_their_paths_with_the_one_builder() -> None:
     assert list(unquoted_paths('f"run `ciphermq journal repair {path}`"')) == ["path"]
     faults = []

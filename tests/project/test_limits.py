@@ -17,6 +17,7 @@ def found() -> list[Limit]:
     return collect()
 
 
+@pytest.mark.long
 def test_limits_are_found_in_shared_modules_and_above_their_users(found: list[Limit]) -> None:
     places = {(limit.module, limit.name) for limit in found}
     assert places >= {
@@ -29,6 +30,7 @@ def test_limits_are_found_in_shared_modules_and_above_their_users(found: list[Li
     assert "\n| `AMQP_FRAME` | 128 KiB | " in limits_page()
 
 
+@pytest.mark.long
 def test_the_page_gives_a_reason_for_each_limit_and_leaves_out_tuning() -> None:
     page = limits_page()
     assert "|  |" not in page

@@ -10,6 +10,7 @@ import pytest
 from support.suite import parts
 
 
+@pytest.mark.extended
 def test_some_parts_and_the_others_run_each_test_once(request: pytest.FixtureRequest) -> None:
     some = parts.parse("core, django v1")
     others = set(parts.PARTS) - set(some)

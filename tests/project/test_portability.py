@@ -122,6 +122,7 @@ def unportable_names(text: str) -> Iterator[str]:
                 yield f"Path.{name}"
 
 
+@pytest.mark.long
 def test_only_the_module_system_has_names_that_differ_between_systems() -> None:
     paths = [path.relative_to(SOURCE).as_posix() for path in SOURCE.rglob("*.py")]
     assert len(paths) > 100

@@ -48,6 +48,7 @@ TestCase.tearDownClass()
 """
 
 
+@pytest.mark.long
 def test_djangos_names() -> None:
     """Django's settings can be configured only once, so this runs in a process of its own."""
     subprocess.run([sys.executable, "-W", "error", "-c", DJANGO], check=True, timeout=TIMEOUT)

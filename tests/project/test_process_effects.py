@@ -95,6 +95,7 @@ MODULES = {
 """The modules that an application may load, each with the foreign modules that it needs."""
 
 
+@pytest.mark.long
 def test_imports_leave_loggers_signals_and_threads_alone() -> None:
     # An installation may lack some extensions.
     present = {

@@ -95,6 +95,7 @@ def misplaced_reads(source: str) -> Iterator[int]:
             yield from sorted(reads.indexed | (reads.unpacked if reads.statements > 1 else set()))
 
 
+@pytest.mark.extended
 def test_no_row_is_read_by_position_outside_its_decoder() -> None:
     found = [
         f"{path.relative_to(SOURCE)}:{line}"

@@ -115,6 +115,7 @@ def faults(path: str, text: str) -> Iterator[str]:
                     yield f"{path}:{default.lineno} has a clock as a default: use from_source"
 
 
+@pytest.mark.long
 def test_the_core_takes_nothing_past_the_names_that_a_simulation_replaces() -> None:
     paths = [path for package in CORE for path in (SOURCE / package).rglob("*.py")]
     assert paths

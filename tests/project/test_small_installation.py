@@ -51,6 +51,7 @@ def run(code: str, *arguments: str) -> subprocess.CompletedProcess[str]:
     )
 
 
+@pytest.mark.long
 def test_a_small_installation_sends_and_receives() -> None:
     with TemporaryBroker() as broker:
         done = run(_TALK, broker.url, str(broker.identity("bob")))

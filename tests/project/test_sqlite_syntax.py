@@ -38,6 +38,7 @@ def newer(statement: str) -> list[str]:
     return [name for name, syntax in NEWER.items() if re.search(syntax, statement, re.IGNORECASE)]
 
 
+@pytest.mark.extended
 def test_no_statement_needs_a_newer_sqlite() -> None:
     found = 0
     for path in SOURCE.rglob("*.py"):

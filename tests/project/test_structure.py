@@ -7,6 +7,8 @@ import re
 from collections import defaultdict
 from pathlib import Path
 
+import pytest
+
 SOURCE = Path(__file__).resolve().parents[2] / "src"
 _IMPORT_MODULE = re.compile(r'import_module\("([\w.]+)"\)')
 
@@ -58,6 +60,7 @@ def cycles(graph: dict[str, set[str]]) -> list[list[str]]:
     )
 
 
+@pytest.mark.extended
 def test_no_module_imports_itself_by_way_of_others() -> None:
     assert cycles({"a": {"b"}, "b": {"c"}, "c": {"b"}}) == [("b", "c")]
     assert cycles(imports()) == []

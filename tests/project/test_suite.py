@@ -27,6 +27,7 @@ pytestmark = pytest.mark.extended
 IGNORED = "import signal; print([n for n in (1, 2, 3) if signal.getsignal(n) is signal.SIG_IGN])"
 
 
+@pytest.mark.long
 def test_processes_of_a_suite_in_the_background_get_signals() -> None:
     suite = (
         f"import conftest, os, sys; os.execv(sys.executable, [sys.executable, '-c', {IGNORED!r}])"
@@ -35,6 +36,7 @@ def test_processes_of_a_suite_in_the_background_get_signals() -> None:
     assert subprocess.check_output(shell, cwd=Path(__file__).parents[1], text=True) == "[]\n"
 
 
+@pytest.mark.long
 @pytest.mark.skipif(SOAK, reason="a soak run forks no commands")
 def test_a_forked_command_behaves_like_a_started_one(
     tmp_path: Path, fork_servers: dict[tuple[str, str], object]
@@ -167,6 +169,7 @@ def test_crash(crashes, request):
 """
 
 
+@pytest.mark.long
 def test_a_stray_or_a_crash_fails_its_own_test_alone(tmp_path):
     (tmp_path / "test_faulty.py").write_text(FAULTY_TESTS)
     (tmp_path / "pytest.ini").write_text("[pytest]\naddopts = -p conftest -p no:django -rA\n")
@@ -183,6 +186,7 @@ def test_a_stray_or_a_crash_fails_its_own_test_alone(tmp_path):
     assert re.search(r"Segmentation fault.*line \d+ in test_crash", output.stdout, re.DOTALL)
 
 
+@pytest.mark.long
 def test_one_variable_scales_every_time_limit(tmp_path):
     (tmp_path / "test_limits.py").write_text(
         "import pytest, signal\n"

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import struct
 
+import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
@@ -15,6 +16,8 @@ from ciphermq._common import limits
 from ciphermq.errors import BatchTooLarge, BodyRefused, MalformedBatch
 from ciphermq.protocol import body, envelope
 from protocol.helpers.batches import batches
+
+pytestmark = pytest.mark.extended
 
 REFUSED = (MalformedBatch, BatchTooLarge)
 

@@ -70,6 +70,7 @@ def records(draw: st.DrawFn) -> GroupRecord:
     )
 
 
+@pytest.mark.extended
 @settings(max_examples=50)
 @given(records().filter(lambda record: ids.group_owner(record.group) is not None))
 def test_a_record_comes_back_as_it_was(record: GroupRecord) -> None:

@@ -17,6 +17,8 @@ from ciphermq.protocol.envelope import (
 from ciphermq.protocol.suites import Suite
 from protocol.helpers.batches import headers
 
+pytestmark = pytest.mark.extended
+
 LONGEST = {"sender": "s" * 64, "exchange": "e" * 255, "routing_key": "k" * 255}
 
 

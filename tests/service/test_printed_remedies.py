@@ -121,14 +121,14 @@ def ledgers(where, broker, tmp_path, capsys, monkeypatch):
     return Ledgers(broker, where, tmp_path, capsys)
 
 
-@pytest.mark.extended
+@pytest.mark.long
 def test_the_printed_redrive_has_one_rejected_message_handled(ledgers):
     first = ledgers.reject_both_accounts()
     ledgers.paste(ledgers.hint(first, "dead redrive"))
     ledgers.check_that_only_billing_has_gone_on("a1", "a2")
 
 
-@pytest.mark.extended
+@pytest.mark.long
 def test_a_cancelled_message_stays_out_of_the_next_redrive_with_all_its_copies(ledgers):
     first = ledgers.reject_both_accounts()
     ledgers.paste(ledgers.hint(first, "outbox retry"))
@@ -144,7 +144,7 @@ def test_a_cancelled_message_stays_out_of_the_next_redrive_with_all_its_copies(l
     ledgers.check_that_only_billing_has_gone_on("a2")
 
 
-@pytest.mark.extended
+@pytest.mark.long
 def test_the_printed_retry_replaces_a_lost_dead_letter(ledgers):
     first = ledgers.reject_both_accounts()
     until(lambda: ledgers.dead_letters() == ledgers.dead_letters(MAIL_QUEUE) == 2)
@@ -175,7 +175,7 @@ def fail_billings_first_booking(ledgers):
     return first
 
 
-@pytest.mark.extended
+@pytest.mark.long
 @pytest.mark.parametrize(("remedy", "booked"), [("retry", ["a1", "a2"]), ("cancel", ["a2"])])
 def test_the_printed_commands_free_a_key_behind_a_failed_message(ledgers, remedy, booked):
     first = fail_billings_first_booking(ledgers)
@@ -194,7 +194,7 @@ def commands_of_alert(name):
     return commands_in(rules.partition(f"- alert: {name}\n")[2].partition("- alert:")[0])
 
 
-@pytest.mark.extended
+@pytest.mark.long
 def test_the_alerts_commands_free_a_key_behind_a_failed_message(ledgers):
     first = fail_billings_first_booking(ledgers)
     (status,) = commands_of_alert("CipherMQOutboxStuck")
@@ -208,7 +208,7 @@ def test_the_alerts_commands_free_a_key_behind_a_failed_message(ledgers):
     assert ledgers.of("mail") == ["a1", "a2"]
 
 
-@pytest.mark.extended
+@pytest.mark.long
 def test_the_runbooks_commands_recover_rejected_messages_whose_dead_letters_are_lost(ledgers):
     ledgers.reject_both_accounts()
     for queue in (QUEUE, MAIL_QUEUE):
@@ -250,7 +250,7 @@ def test_a_command_that_names_only_the_subscriber_points_to_its_topic(ledgers, c
     assert ledgers.dead_letters() == 2
 
 
-@pytest.mark.extended
+@pytest.mark.long
 @pytest.mark.parametrize("where", ["postgres"], indirect=True)
 def test_a_printed_command_has_no_password(ledgers, monkeypatch):
     first = ledgers.reject_both_accounts()
@@ -286,7 +286,7 @@ def test_a_printed_command_reaches_a_queue_of_any_name(queue, broker, monkeypatc
     assert repr(f"dead.{queue}") in capsys.readouterr().err
 
 
-@pytest.mark.extended
+@pytest.mark.long
 def test_cancel_promises_neither_a_retry_nor_a_dead_letter_for_a_follower(
     ledgers, monkeypatch, capsys
 ):

@@ -63,7 +63,7 @@ def test_lost_messages_are_resent_without_waiting_for_their_receipts(lose_messag
         assert last_loss(server / "data") == loss, "a start keeps the id of the loss"
 
 
-@pytest.mark.extended
+@pytest.mark.long
 def test_the_runbooks_purge_keeps_a_cancelled_message_out_and_loses_no_other(tmp_path, monkeypatch):
     with ExitStack() as stack:
         site = TemporaryDeployment(tmp_path / "site", ["shop", "billing"], port=free_port())

@@ -43,6 +43,7 @@ def leave_rows(where):
         place(service, *range(-300, -3), to="ledger")
 
 
+@pytest.mark.long
 def test_rows_of_another_deployment_hold_up_only_their_own_key(where, caplog):
     leave_rows(where)
     service = Service("billing", database="unused.db")
@@ -74,6 +75,7 @@ def test_rows_of_another_deployment_hold_up_only_their_own_key(where, caplog):
         assert count(service, "waiting") == 3
 
 
+@pytest.mark.long
 def test_a_message_behind_rows_of_another_deployment_is_sent_again(where):
     leave_rows(where)
     service = Service("billing", database="unused.db", receipts=Receipts(resend_after=0.2))
@@ -85,6 +87,7 @@ def test_a_message_behind_rows_of_another_deployment_is_sent_again(where):
         assert count(service, "waiting") == 301
 
 
+@pytest.mark.long
 def test_a_web_server_sends_in_the_deployment_that_has_replaced_its_own(where, tmp_path):
     identity = tmp_path / "identity"
     web = Service("billing", database=where, identity=identity)

@@ -5,14 +5,19 @@ import subprocess
 import sys
 from types import ModuleType
 
+import pytest
+
 from support.queues.services import invoices, place
 from support.user.pages import programs
 from support.waiting import until
+
+pytestmark = pytest.mark.extended
 
 PAGE = "services/service"
 (BILLING,) = programs(PAGE, heading="Handle messages")
 
 
+@pytest.mark.long
 def test_the_guides_test_passes_in_an_empty_project(tmp_path):
     (tmp_path / "billing.py").write_text(BILLING)
     (tmp_path / "test_billing.py").write_text(*programs(PAGE, heading="Test it"))

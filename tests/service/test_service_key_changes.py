@@ -18,7 +18,7 @@ from support.key_changes.with_broker import WithBroker
 from support.user.runbooks import running
 from support.waiting import until
 
-pytestmark = pytest.mark.extended
+pytestmark = pytest.mark.long
 
 
 class ServiceProgram:

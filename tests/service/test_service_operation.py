@@ -59,6 +59,7 @@ def test_a_receiver_is_not_silent_until_the_broker_has_confirmed(where, broker, 
     until(lambda: "returns no receipts" in caplog.text)
 
 
+@pytest.mark.long
 def test_retiring_waits_for_receipts_and_leaves_no_queue(file, broker, shop, monkeypatch, capsys):
     command = shlex.split(runbooks.commands("security/identities", "Retire a service")[0])[1:]
     for variable, value in broker.environment("admin").items():

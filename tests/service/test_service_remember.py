@@ -133,6 +133,7 @@ def on(*stacks):
     return pytest.mark.parametrize("rig", stacks, indirect=True)
 
 
+@pytest.mark.long
 @on("sqlite", "session sqlite", "url pgbouncer", "pool asyncpg async")
 async def test_a_running_replica_without_remember_refuses_what_another_has_pruned(rig, caplog):
     async with await rig.billing():
@@ -145,6 +146,7 @@ async def test_a_running_replica_without_remember_refuses_what_another_has_prune
     assert all(each in str(advice) for each in rig.old)
 
 
+@pytest.mark.long
 @on("sqlite", "url")
 async def test_a_released_replica_refuses_what_was_pruned(
     rig, previous_release, tmp_path, monkeypatch
@@ -159,6 +161,7 @@ async def test_a_released_replica_refuses_what_was_pruned(
         await rig.check_that_copies_are_refused()
 
 
+@pytest.mark.long
 @on("url")
 async def test_pruning_waits_for_an_old_snapshot_and_outlasts_a_failure(rig, caplog):
     async with await rig.billing():
@@ -214,6 +217,7 @@ def test_a_job_that_would_be_too_old_when_due_is_refused_by_send(argument, tmp_p
         assert [each.text for each in inline.sent(service)] == ["in time", "for another"]
 
 
+@pytest.mark.long
 @on("sqlite", "url")
 async def test_a_replica_that_starts_after_an_outage_forgets_nothing_of_the_backlog(
     rig, monkeypatch

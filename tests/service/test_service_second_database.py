@@ -64,6 +64,7 @@ async def test_both_workers_report_a_copy_of_the_database(where, request, broker
     assert found == {("ERROR", False), ("ERROR", True)}
 
 
+@pytest.mark.long
 def test_takeovers_from_relays_that_still_run_raise_no_alarm(database, broker, caplog, monkeypatch):
     monkeypatch.setattr(relay, "OUTBOX_STANDBY", 0.05)
     monkeypatch.setattr(postgres_tables, "OUTBOX_LEASE", 600.0)  # no renewal tells a deposed relay

@@ -123,6 +123,7 @@ asyncio.run(main())
 """
 
 
+@pytest.mark.long
 def test_a_released_relay_broker_and_receiver_carry_a_topic(previous_release, tmp_path):
     deployment = make_deployment(tmp_path, ["shop", "billing"], port=(port := free_port()))
     identities = [deployment.identity(name) for name in ("shop", "billing")]

@@ -81,6 +81,7 @@ def test_a_service_that_is_not_accepted_is_raised_at_once(file, broker, billing)
         broker.wait_until_idle()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("driver", ["asyncpg", "psycopg"])
 @pytest.mark.parametrize("kind", ["engine", "sessions", "listener"])
 def test_an_async_engine_works_in_every_event_loop(driver, kind, database, broker):
@@ -125,6 +126,7 @@ def own_jobs(broker, database):
     return service, handled
 
 
+@pytest.mark.long
 def test_an_uncommitted_send_is_not_idle(where, broker):
     service, handled = own_jobs(broker, where)
     for number in range(2):
@@ -137,6 +139,7 @@ def test_an_uncommitted_send_is_not_idle(where, broker):
     assert handled == [0, 1]
 
 
+@pytest.mark.long
 def test_a_running_commit_hook_is_not_idle(database, broker):
     engine = create_engine(database.url.replace("postgresql", "postgresql+psycopg", 1))
     service = Service("billing", database="unused.db")
@@ -172,6 +175,7 @@ def test_a_message_between_two_attempts_is_not_idle(file, broker):
     assert calls == [1, 1]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "setting",
     [freezegun.freeze_time, lambda day: time_machine.travel(day, tick=False)],
@@ -207,6 +211,7 @@ def test_time_machine_ends_a_delay(tick, file):
         assert handled == [2, 1]
 
 
+@pytest.mark.long
 def test_a_broker_starts_after_the_first_of_its_process_ran_under_freezegun():
     program = """
 import freezegun

@@ -94,6 +94,7 @@ async def test_a_handlers_commit_wakes_its_own_relay(
         await asyncio.to_thread(send)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("other", ["only sends", "is on standby", "follows a lost connection"])
 async def test_another_process_wakes_the_relay(other, database, no_polls, sleeping, broker):
     second = Service("shop", database=database.url, identity=broker.identity("shop"))
@@ -118,6 +119,7 @@ async def test_another_process_wakes_the_relay(other, database, no_polls, sleepi
         await asyncio.to_thread(arrives, broker, "billing")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("pool", ["own", "the application's"])
 def test_waking_takes_no_further_connection(pool, database, sleeping, broker):
     running_shop(broker, database.url, sleeping)
@@ -134,6 +136,7 @@ def test_waking_takes_no_further_connection(pool, database, sleeping, broker):
         until(lambda: len(database.rows(those)) == 1)  # the connection of `applications`
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("key", [None, "a"])
 def test_a_commit_of_the_applications_own_wakes_the_relay(
     database, no_polls, sleeping, broker, key
@@ -145,6 +148,7 @@ def test_a_commit_of_the_applications_own_wakes_the_relay(
     arrives(broker, "billing")
 
 
+@pytest.mark.long
 async def test_behind_a_pooler_nothing_listens(database, sleeping, broker):
     with pgbouncer(database.server, "transaction", "max_db_connections = 2") as port:
         url, identity = url_of(database.name, port), broker.identity("shop")
@@ -158,6 +162,7 @@ async def test_behind_a_pooler_nothing_listens(database, sleeping, broker):
             assert not sleepers(database)
 
 
+@pytest.mark.long
 def test_a_confirm_is_stored_with_its_receipt(database, file, sleeping, broker, monkeypatch):
     monkeypatch.setattr(polling, "OUTBOX_CONFIRM_WAIT", FOREVER)
     shop, billing = running_shop(broker, database.url, sleeping), billing_service()
@@ -173,6 +178,7 @@ def test_a_confirm_is_stored_with_its_receipt(database, file, sleeping, broker, 
     assert database.rows("SELECT count(*) FROM ciphermq_outbox_sealed") == [(0,)]
 
 
+@pytest.mark.long
 def test_a_confirm_is_stored_although_no_receipt_comes(database, sleeping, broker):
     place(running_shop(broker, database.url, sleeping), 1)
     arrives(broker, "billing")

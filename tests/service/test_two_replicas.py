@@ -147,6 +147,7 @@ def conflicts(order, message, db):
     db.execute("DO $$ BEGIN RAISE 'conflict' USING ERRCODE = 'serialization_failure'; END $$")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("transaction", [True, False])
 def test_the_replicas_share_one_count_of_attempts(transaction, replicas, broker, shop, monkeypatch):
     """Each order fails five times in its own way, and would then succeed."""
@@ -175,6 +176,7 @@ def test_the_replicas_share_one_count_of_attempts(transaction, replicas, broker,
     assert replicas.both_were_called()
 
 
+@pytest.mark.long
 def test_an_invalid_or_oversized_payload_is_one_dead_letter(replicas, broker, shop):
     replicas.start(succeed, max_size=200)
     sent = []
@@ -187,6 +189,7 @@ def test_an_invalid_or_oversized_payload_is_one_dead_letter(replicas, broker, sh
     assert replicas.calls == []
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("has_backoff", [False, True])
 def test_timeouts_in_either_replica_add_up(
     has_backoff, replicas, database, broker, shop, monkeypatch
@@ -220,6 +223,7 @@ def test_timeouts_in_either_replica_add_up(
 # --- pauses ---------------------------------------------------------------------------------------
 
 
+@pytest.mark.long
 def test_the_delay_of_a_nack_replaces_the_backoff_in_both_replicas(replicas, broker, shop):
     """Even orders are retried soon although `backoff` says an hour, and odd ones the reverse."""
 
@@ -239,6 +243,7 @@ def test_the_delay_of_a_nack_replaces_the_backoff_in_both_replicas(replicas, bro
     assert replicas.both_were_called()
 
 
+@pytest.mark.long
 def test_a_pause_counts_towards_the_time_to_live(replicas, broker, shop):
     replicas.start(raises, backoff=lambda _: 1.5)
     sent = place_singly(shop, [1, 2], ttl=1)
@@ -249,6 +254,7 @@ def test_a_pause_counts_towards_the_time_to_live(replicas, broker, shop):
     assert max(replicas.calls_of(1), replicas.calls_of(2)) <= 1
 
 
+@pytest.mark.long
 def test_a_standby_keeps_to_the_pause_of_a_handlers_key(replicas, broker, shop):
     def act(order, message, db):
         if order.id == 1:
@@ -267,6 +273,7 @@ def test_a_standby_keeps_to_the_pause_of_a_handlers_key(replicas, broker, shop):
 # --- a key at the sender --------------------------------------------------------------------------
 
 
+@pytest.mark.long
 def test_a_keys_later_messages_wait_for_a_delay_a_retry_and_a_pause(replicas, broker, shop):
     def act(order, message, db):
         if order.id % 10 == 1 and replicas.calls_of(order.id) < MAX_TRIES:
@@ -282,6 +289,7 @@ def test_a_keys_later_messages_wait_for_a_delay_a_retry_and_a_pause(replicas, br
     assert replicas.both_were_called()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("on_reject", "remedy", "handled"),
     [("continue", "redrive", [2, 1]), ("hold", "redrive", [1, 2]), ("hold", "cancel", [2])],
@@ -312,6 +320,7 @@ def test_a_rejection_frees_or_holds_its_key(
     assert replicas.both_were_called()
 
 
+@pytest.mark.long
 def test_a_message_that_has_failed_at_the_sender_keeps_its_place(replicas, broker, file):
     shop = Service("shop", database=file, receipts=Receipts(resend_after=0.05, max_attempts=2))
     broker.run(shop, database=file.with_name("shop.db"))
@@ -375,6 +384,7 @@ def test_the_other_replica_finishes_for_one_that_dies(
     assert (len(replicas.calls) == 4) == (moment in ("before the commit", "with a claim"))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("later", [[], [3, 4]], ids=["no new receipt", "later receipts"])
 def test_lost_and_resent_messages_take_effect_once(later, replicas, broker, resending_shop):
     replicas.start(succeed)
@@ -393,6 +403,7 @@ def test_lost_and_resent_messages_take_effect_once(later, replicas, broker, rese
     assert replicas.invoices() == [1, 2, *later]
 
 
+@pytest.mark.long
 def test_a_job_that_cannot_be_recorded_does_not_move_to_the_other_replica(
     replicas, database, broker, resending_shop, caplog, monkeypatch
 ):
@@ -414,6 +425,7 @@ def test_a_job_that_cannot_be_recorded_does_not_move_to_the_other_replica(
     assert replicas.invoices() == [1]
 
 
+@pytest.mark.long
 def test_a_job_whose_claim_has_expired_can_run_in_the_other_replica(
     replicas, database, broker, resending_shop, caplog, monkeypatch
 ):
@@ -442,6 +454,7 @@ def test_a_job_whose_claim_has_expired_can_run_in_the_other_replica(
     assert replicas.invoices() == [1, 1]
 
 
+@pytest.mark.long
 def test_the_replicas_report_each_gap_once_and_nothing_else(replicas, broker):
     ways = {2: rejects, 3: raises}
 
@@ -493,6 +506,7 @@ def allow_connections(database, *, allowed):
             server.execute(ending, [database.name])
 
 
+@pytest.mark.long
 def test_both_replicas_wait_out_their_database_and_log_each_reason_once(
     replicas, database, broker, shop, caplog, monkeypatch
 ):

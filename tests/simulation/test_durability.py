@@ -6,7 +6,7 @@ import pytest
 
 from simulation.command import unbroken
 
-pytestmark = pytest.mark.extended
+pytestmark = pytest.mark.long
 
 EDITS = [
     ["database/sqlite/store.py", "PRAGMA synchronous = FULL", "PRAGMA synchronous = NORMAL"],

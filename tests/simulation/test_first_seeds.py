@@ -6,6 +6,8 @@ import pytest
 
 from simulation.command import digests, simulate
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.mark.slow
 def test_the_first_seeds_keep_every_promise() -> None:

@@ -69,6 +69,7 @@ def assert_nothing_is_left(lines: list[str]) -> None:
             os.kill(int(pid), 0)
 
 
+@pytest.mark.long
 def test_seeds_that_hang_or_crash_fail_and_the_others_run() -> None:
     lines = simulate(*("--seeds", "0-6", "--jobs", "1", "--timeout", "1"), status=1, first=RUNS)
     verdicts = [line.split()[2] for line in lines if line.startswith("seed ")]
@@ -83,6 +84,7 @@ def test_seeds_that_hang_or_crash_fail_and_the_others_run() -> None:
     assert_nothing_is_left(lines)
 
 
+@pytest.mark.long
 def test_a_seed_that_is_blocked_fails() -> None:
     lines = simulate(
         *("--seeds", "9", "--timeout", "1"), status=1, first=RUNS + "workers._BLOCKED = 0"
@@ -90,6 +92,7 @@ def test_a_seed_that_is_blocked_fails() -> None:
     assert f"  {ENDS}: it is blocked" in lines
 
 
+@pytest.mark.long
 def test_the_first_failure_ends_the_search_and_has_the_forced_feature() -> None:
     options = "--seeds", "0,5-", "--jobs", "1", "--first-failure", "--with", "delays"
     lines = simulate(*options, status=1, first=RUNS)
@@ -98,6 +101,7 @@ def test_the_first_failure_ends_the_search_and_has_the_forced_feature() -> None:
     assert "  make simulate ARGS='--replay 5 --with delays'" in lines
 
 
+@pytest.mark.long
 def test_a_search_without_a_last_seed_ends_after_its_minutes() -> None:
     lines = simulate("--seeds", "10-", "--minutes", "0.001", "--jobs", "1", first=RUNS)
     seeds = list(digests(lines))
@@ -105,6 +109,7 @@ def test_a_search_without_a_last_seed_ends_after_its_minutes() -> None:
     assert seeds == list(range(10, 10 + len(seeds)))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
 def test_an_interrupted_search_gives_its_summary_and_leaves_nothing(number: int) -> None:
     with started("--seeds", "0,9", "--jobs", "1", first=RUNS) as process:
@@ -117,6 +122,7 @@ def test_an_interrupted_search_gives_its_summary_and_leaves_nothing(number: int)
     assert_nothing_is_left(lines)
 
 
+@pytest.mark.long
 @pytest.mark.slow
 def test_shrinking_leaves_only_what_a_failure_needs_and_the_result_replays() -> None:
     plan = next(

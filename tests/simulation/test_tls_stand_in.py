@@ -22,6 +22,8 @@ from ciphermq.transport.tls_pump import RECORD, TlsPump
 from simulation.runtime.tls import simulated_tls
 from support.queues.deployment import Deployment, make_deployment, now_ms
 
+pytestmark = pytest.mark.extended
+
 DAY_MS = DAY * 1000
 MESSAGE = bytes(range(256)) * (RECORD // 100)
 

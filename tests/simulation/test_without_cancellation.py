@@ -6,7 +6,7 @@ import pytest
 
 from simulation.command import unbroken
 
-pytestmark = [pytest.mark.extended, pytest.mark.slow]
+pytestmark = [pytest.mark.long, pytest.mark.slow]
 
 NO_MARK = [
     "client/outbox/job_cancellation.py",

@@ -6,7 +6,7 @@ import pytest
 
 from simulation.command import unbroken
 
-pytestmark = pytest.mark.extended
+pytestmark = pytest.mark.long
 
 WITHOUT_KEYS = """
 from ciphermq import Outbox, Service

@@ -6,7 +6,7 @@ import pytest
 
 from simulation.command import unbroken
 
-pytestmark = [pytest.mark.extended, pytest.mark.slow]
+pytestmark = [pytest.mark.long, pytest.mark.slow]
 
 NO_PARKING = ["service/runner.py", "made._park_jobs_of(self.queues)", "made._park_jobs_of(())"]
 NO_RESENDING = ["client/outbox/relay/row_reader.py", "if sends_again:", "if False:"]

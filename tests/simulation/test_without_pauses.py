@@ -6,7 +6,7 @@ import pytest
 
 from simulation.command import unbroken
 
-pytestmark = [pytest.mark.extended, pytest.mark.slow]
+pytestmark = [pytest.mark.long, pytest.mark.slow]
 
 RETRY_KEEPS_ITS_PLACE = ["server/broker/queues.py", "if behind >= reached and", "if False and"]
 NO_STORED_PAUSE = ["service/attempt_counts.py", "_capped((row.at_ms - now_ms()) / 1000)", "0"]

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-pytestmark = pytest.mark.extended
+pytestmark = pytest.mark.long
 
 
 @pytest.mark.slow

@@ -13,6 +13,8 @@ from ciphermq import errors, sync
 from ciphermq.testing import TemporaryBroker
 from docs.api_reference import Docstring
 
+pytestmark = pytest.mark.extended
+
 MIB = 1 << 20
 
 

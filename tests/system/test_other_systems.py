@@ -42,12 +42,14 @@ def python(*words: object) -> subprocess.CompletedProcess[str]:
     )
 
 
+@pytest.mark.long
 def test_the_demo_runs_on_simulated_macos(full_syncs: Path) -> None:
     done = python("-m", "ciphermq", "demo", "--messages", 300)
     assert done.returncode == 0, done.stdout + done.stderr
     assert full_syncs.stat().st_size
 
 
+@pytest.mark.long
 def test_everyday_commands_work_on_simulated_macos(
     full_syncs: Path, tmp_path: Path, free_port: int
 ) -> None:

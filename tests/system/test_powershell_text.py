@@ -23,6 +23,8 @@ from ciphermq.cli.messages.input import Input
 from ciphermq.testing import TemporaryBroker
 from support.machine.windows_rules import apply_rules
 
+pytestmark = pytest.mark.extended
+
 Capture = pytest.CaptureFixture[str]
 
 ENCODINGS = ["utf-8", "utf-8-sig", "utf-16"]
@@ -115,6 +117,7 @@ def test_a_payload_is_sent_unchanged_with_a_warning(
         assert [message.payload for message in receiver.receiver(limit=1)] == [payload]
 
 
+@pytest.mark.long
 def test_a_file_that_has_no_positions_is_still_sent_whole(
     broker: TemporaryBroker, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -13,6 +13,7 @@ from bench.topics import tables
 from ciphermq.tables import open_table
 
 
+@pytest.mark.extended
 def test_each_store_is_measured_at_each_level(tmp_path: Path) -> None:
     found = tables.measure(tmp_path, argparse.Namespace(keys=2000, stores=()))
     measured = {(each["store"], each["full"]) for each in found["results"]}

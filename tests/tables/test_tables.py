@@ -155,6 +155,7 @@ def stored(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.M
     return path
 
 
+@pytest.mark.extended
 def test_every_flipped_byte_is_noticed(stored: Path) -> None:
     good = stored.read_bytes()
     open_table(stored)[0].close()
@@ -221,6 +222,7 @@ def test_a_writer_killed_at_any_step_leaves_nothing_half_done(layout: str, tmp_p
     assert opened
 
 
+@pytest.mark.extended
 @each_layout
 def test_readers_in_other_processes_see_whole_values(layout: str, tmp_path: Path) -> None:
     path = tmp_path / "table"

@@ -24,6 +24,8 @@ from ciphermq.errors import UsageError
 from ciphermq.testing import InlineBroker
 from support.sql.databases import django_connection
 
+pytestmark = pytest.mark.extended
+
 CREATE = text("CREATE TABLE IF NOT EXISTS notes (what text)")
 INSERT = text("INSERT INTO notes VALUES (:what)")
 SELECT = text("SELECT what FROM notes")
@@ -410,7 +412,7 @@ def test_that_looks(ciphermq_inline):
 """
 
 
-@pytest.mark.extended
+@pytest.mark.long
 def test_one_line_covers_a_pytest_suite_and_its_fixtures(tmp_path):
     (tmp_path / "conftest.py").write_text('pytest_plugins = ["ciphermq.testing.pytest_inline"]')
     (tmp_path / "test_shop.py").write_text(SUITE)

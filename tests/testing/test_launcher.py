@@ -45,6 +45,7 @@ def test_the_command_ends_with_a_killed_parent(system: str) -> None:
         assert parent.communicate(timeout=scaled(50)) == (b"", None)
 
 
+@pytest.mark.long
 def test_postgres_starts_and_ends_with_a_killed_parent(system: str) -> None:
     command = [sys.executable, "-c", PARENT_OF_POSTGRES, system, required_binaries()]
     with subprocess.Popen(

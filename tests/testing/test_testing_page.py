@@ -27,6 +27,7 @@ def python(*arguments: str, **options: object) -> str:
     return done.stdout
 
 
+@pytest.mark.long
 def test_the_examples_pass_in_an_applications_own_pytest_run(tmp_path: Path) -> None:
     application, temporary = tmp_path / "application", tmp_path / "temporary"
     application.mkdir()

@@ -86,6 +86,7 @@ def test_what_cannot_become_a_client_hello_is_left_to_tls(data: bytes) -> None:
     assert not is_incomplete(data)
 
 
+@pytest.mark.extended
 async def test_a_thousand_silent_peers_take_no_handshake_slot(
     start: Callable[..., Any], peer: Callable[..., socket.socket], monkeypatch: pytest.MonkeyPatch
 ) -> None:

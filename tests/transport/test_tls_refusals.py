@@ -321,6 +321,7 @@ async def test_a_closed_port_raises_connect_failed(server, free_port: int, url: 
         await server.dial(url=url.format(free_port))
 
 
+@pytest.mark.extended
 @pytest.mark.usefixtures("no_name_server")
 async def test_one_of_several_servers_is_enough(server, free_port: int) -> None:
     for scheme in ["", " cmq://"] * 6:  # in a random order

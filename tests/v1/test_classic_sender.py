@@ -48,6 +48,8 @@ from v1.helpers import v1_little_server
 from v1.helpers.classic import EXCHANGE, KEY, QUEUE, ClassicDeployment
 from v1.helpers.v1_little_server import LittleServer
 
+pytestmark = pytest.mark.extended
+
 PRIVATE = bytes(range(32))
 PUBLIC = base64.b64encode(bindings.crypto_scalarmult_base(PRIVATE)).decode()
 FALSE_KEY = base64.b64encode(bindings.crypto_scalarmult_base(bytes(range(1, 33)))).decode()
@@ -247,7 +249,6 @@ async def test_a_reply_that_no_server_may_send_counts_as_a_refusal(
     assert (run.events["retry"], run.program.acknowledged) == (1, 1)
 
 
-@pytest.mark.extended
 async def test_silence_counts_as_an_attempt(
     deployment: ClassicDeployment, server: Server, tmp_path: Path
 ) -> None:
@@ -424,7 +425,6 @@ async def test_a_saved_key_serves_where_the_server_has_none(
     assert len(texts(server, "1.5")) == 2
 
 
-@pytest.mark.extended
 async def test_a_server_that_stays_unavailable_raises_connect_failed(
     deployment: ClassicDeployment, server: Server, tmp_path: Path
 ) -> None:

@@ -12,7 +12,7 @@ from ciphermq._common.limits import V1_WINDOW
 from support.released import RELEASE_2_2, source_of
 from support.user.terminals import Terminals
 
-pytestmark = pytest.mark.extended
+pytestmark = pytest.mark.long
 
 FILES = Path(__file__).with_name("files_of_2_2")
 SET_UP = (

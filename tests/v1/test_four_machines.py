@@ -16,7 +16,7 @@ from support.user.pages import ROOT
 from support.waiting import scaled
 from v1.helpers import four_machines
 
-pytestmark = pytest.mark.extended
+pytestmark = pytest.mark.long
 
 
 @pytest.mark.timeout(580)

@@ -132,6 +132,7 @@ def test_no_line_is_lost_or_doubled(site: Site) -> None:
         assert site.received(name) == site.written
 
 
+@pytest.mark.long
 def test_a_stopped_follower_is_continued_without_a_duplicate(site: Site) -> None:
     site.write(1000)
     acks = 0

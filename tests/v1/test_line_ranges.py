@@ -127,6 +127,7 @@ def test_printed_ranges_are_read_back(lines: list[int], is_open: bool) -> None:
     assert not list(thousands_warnings([str(ranges)]))
 
 
+@pytest.mark.extended
 @given(
     ranges=line_ranges,
     texts=st.lists(st.sampled_from(["", " ", "a", "a\rb", "注文\f"]), min_size=LAST, max_size=LAST),

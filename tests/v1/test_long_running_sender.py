@@ -29,6 +29,8 @@ from support.waiting import until_async
 from v1.helpers.v1_certificates import make_certificates
 from v1.helpers.v1_little_server import LittleServer
 
+pytestmark = pytest.mark.extended
+
 PRIVATE = bytes(range(32))
 PUBLIC = encode(bindings.crypto_scalarmult_base(PRIVATE))
 OTHER = encode(bindings.crypto_scalarmult_base(bytes(range(1, 33))))

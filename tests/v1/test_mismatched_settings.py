@@ -32,6 +32,7 @@ def send(deployment: ClassicDeployment, count: int, **changes: object) -> None:
     assert run(["sender", str(lines), "-c", str(deployment.file("1.4.0", "sender", changes))]) == 0
 
 
+@pytest.mark.long
 def test_a_wrong_dialect_is_named_and_its_messages_open_after_the_correction(
     deployment: ClassicDeployment, capsys
 ) -> None:

@@ -14,7 +14,7 @@ import pytest
 from support.machine.faketime import faketime_variables, needs_faketime
 from support.user.terminals import Terminal, Terminals
 
-pytestmark = [pytest.mark.extended, needs_faketime]
+pytestmark = [pytest.mark.long, needs_faketime]
 
 INIT = "ciphermq init --production --sender shop --sender till --receiver books"
 RENEW = "ciphermq ca renew"

@@ -78,7 +78,7 @@ def test_each_text_with_one_id_is_written_once(
     assert talk(deployment, [f"fetch {QUEUE}"], "receiver_1") == ["No messages"]
 
 
-@pytest.mark.extended
+@pytest.mark.long
 def test_more_reused_ids_than_the_window_holds_all_arrive(deployment: ClassicDeployment) -> None:
     ids = range(V1_WINDOW // 2 + 50)
     messages = [(f"m-{number}", f"{turn} {number}", "1.4") for turn in "ab" for number in ids]

@@ -42,6 +42,8 @@ from v1.helpers.signing import certificate_of, signed_key, signer_of, stem_of, w
 from v1.helpers.v1_certificates import make_certificates, renew
 from v1.helpers.v1_little_server import LittleServer
 
+pytestmark = pytest.mark.extended
+
 KEY, OTHER_KEY = keys.V1Key(bytes(range(32))), keys.V1Key(bytes(range(1, 33)))
 DIALECT = Dialect(SessionSeal.V1_4)
 ADVICE = "allow_unsigned"
@@ -503,7 +505,6 @@ async def test_a_receiver_advises_unsigned_peers_only_until_one_has_signed(site:
 # --- refused messages ---------------------------------------------------------------------------
 
 
-@pytest.mark.extended
 async def test_a_backlog_is_not_in_the_way_and_one_run_admits_it(site: Site) -> None:
     backlog = [f"secret-{number}" for number in range(V1_WINDOW + 10)]
     forged = site.session(certs=site.foreign)("forged")

@@ -18,7 +18,7 @@ from support.waiting import until
 from v1.helpers.classic import ClassicDeployment
 from v1.helpers.v1_server import threaded_server, write_config
 
-pytestmark = pytest.mark.extended
+pytestmark = pytest.mark.long
 
 LINES = [f"order {number}" for number in range(1, 1501)]
 """The sender prints more about these lines than a pipe holds, so it can't finish unobserved."""

@@ -5,12 +5,15 @@ from __future__ import annotations
 from typing import Any
 from unittest import mock
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from ciphermq.v1.programs.sending import unsent_lines
 from ciphermq.v1.programs.sending.line_ranges import LineRange
 from ciphermq.v1.programs.sending.unsent_lines import UnsentLines
+
+pytestmark = pytest.mark.extended
 
 RECEIVERS = ("ann", "bob")
 SEALED = 12

@@ -18,7 +18,7 @@ from support.waiting import TIMEOUT, until
 from v1.helpers.classic import ClassicDeployment
 from v1.helpers.v1_server import threaded_server, write_config
 
-pytestmark = pytest.mark.extended
+pytestmark = pytest.mark.long
 
 
 class Site(ClassicDeployment):

@@ -22,6 +22,8 @@ from support.waiting import until_async
 from v1.helpers.classic import ClassicDeployment
 from v1.helpers.v1_server import threaded_server, write_config
 
+pytestmark = pytest.mark.extended
+
 
 class Program:
     """A running receiver, and the events that it has reported."""

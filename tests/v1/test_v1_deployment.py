@@ -93,6 +93,7 @@ def lines(path: Path) -> list[dict[str, str]]:
     return [json.loads(line) for line in whole]
 
 
+@pytest.mark.long
 def test_a_1x_deployment_starts_and_restarts(deployment: Path, start: Start) -> None:
     for _ in range(2):
         server = start()

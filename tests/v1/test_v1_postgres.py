@@ -20,7 +20,7 @@ from support.sql.postgres import PASSWORD, USER, Postgres, required_binaries
 from support.suite.soak import sized
 from support.waiting import TIMEOUT
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(300), pytest.mark.extended]
+pytestmark = [pytest.mark.long, pytest.mark.slow, pytest.mark.timeout(300)]
 
 BINDING = Binding("receiver_1_queue", "CipherMQ_exchange", "receiver_1_key")
 PRIVATE = bytes(range(32))

@@ -7,6 +7,7 @@ import json
 import ssl
 from pathlib import Path
 
+import pytest
 from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
 
@@ -14,6 +15,8 @@ from ciphermq.v1.client_settings import ReceiverFile, load_client_file
 from ciphermq.v1.programs.peer import V1Peer
 from support.waiting import TIMEOUT
 from v1.helpers.classic import ClassicDeployment
+
+pytestmark = pytest.mark.extended
 
 
 async def test_a_1x_program_presents_its_current_certificate(tmp_path: Path) -> None:

@@ -18,6 +18,8 @@ from ciphermq.v1.client_settings import ReceiverFile, SenderFile, load_client_fi
 from ciphermq.v1.programs.peer import V1Peer
 from support.keepalives import Keepalives, keepalives_to
 
+pytestmark = pytest.mark.extended
+
 ADDRESS = "127.0.0.1"
 
 

@@ -126,6 +126,7 @@ def test_the_window_bounds_the_bytes_in_flight(certificates: Certificates) -> No
     assert [len(parts[0]) for parts in found] == [size] * 30
 
 
+@pytest.mark.extended
 def test_every_fault_of_the_network_is_noticed(certificates: Certificates) -> None:
     chance = random.Random(5)
     for fault in ("lose", "swap", "repeat", "flip"):
@@ -461,6 +462,7 @@ def test_as_many_empty_messages_as_can_wait_are_sent(certificates: Certificates)
     assert len(net.received()) == sent
 
 
+@pytest.mark.extended
 def test_more_messages_wait_than_a_block_may_have(certificates: Certificates) -> None:
     net = Network(certificates)
     for number in range(blocks.MAX_BLOCK_MESSAGES + 3):
@@ -857,6 +859,7 @@ def test_a_bare_server_that_began_anew_is_noticed(certificates: Certificates) ->
     assert net.received() == [[b"three"]]
 
 
+@pytest.mark.extended
 def test_a_clients_half_sent_messages_have_a_bound(certificates: Certificates) -> None:
     net = Network(certificates)
     net.router._bounds = SessionLimits(large=50 * limits.MIB)

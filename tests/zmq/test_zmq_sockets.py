@@ -234,6 +234,7 @@ def test_a_send_that_times_out_sends_nothing(certificates, echo, dealer, monkeyp
     assert len(end.heard) == 2
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("who", ["router", "dealer"])
 def test_recv_returns_a_message_that_a_timer_check_has_read(
     certificates: Certificates, dealer, monkeypatch, who

@@ -56,6 +56,7 @@ def test_either_side_can_start_first_and_either_side_can_bind(
     assert alice.recv(timeout=TIMEOUT) == b"alicehello"
 
 
+@pytest.mark.extended
 def test_routing_envelopes_survive_intermediate_hops(
     echo, dealer, certificates: Certificates
 ) -> None:
@@ -118,6 +119,7 @@ def test_a_record_lost_or_late_ends_that_session_alone(echo, dealer, fault: str)
     assert bob.sessions == 1
 
 
+@pytest.mark.extended
 def test_a_duplicated_message_is_received_once(echo, dealer) -> None:
     end = echo()
     with Device(end.address, fault="repeat", seed=1, each=3) as device:
@@ -145,6 +147,7 @@ def test_the_examples_client_talks_to_our_server(echo, certificates, version) ->
     assert end.heard[0][0].certificate == b""
 
 
+@pytest.mark.extended
 def test_the_examples_client_is_answered_through_two_devices(
     echo, certificates: Certificates
 ) -> None:

@@ -21,6 +21,8 @@ from cli.stored import Writer, damage, run_json, write_state
 from support.queues.background import background_broker
 from support.queues.deployment import Deployment, make_deployment
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.fixture
 def deployment(tmp_path_factory: pytest.TempPathFactory, tmp_path: Path) -> Deployment:

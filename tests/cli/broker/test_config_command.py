@@ -18,6 +18,8 @@ from ciphermq.cli.main import run
 from cli.live import copied_deployment
 from support.queues.deployment import Deployment
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.fixture
 def deployment(tmp_path_factory: pytest.TempPathFactory, tmp_path: Path) -> Deployment:
@@ -36,7 +38,6 @@ def test_a_valid_configuration_passes_the_check(
     assert not (deployment.server_dir / "data" / "catalog.db").exists()
 
 
-@pytest.mark.extended
 @pytest.mark.needs("cluster")
 def test_a_clusters_configuration_is_checked_without_a_connection(
     deployment: Deployment, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch

@@ -18,6 +18,8 @@ from ciphermq.server.settings import load_server_settings
 from ciphermq.testing.processes import free_port
 from cli.stored import write_state
 
+pytestmark = pytest.mark.extended
+
 # All commands run in one process, because starting Python takes longer than most of them.
 COMMANDS = """
 import sys
@@ -81,6 +83,7 @@ def require(*command: str) -> None:
         pytest.skip(f"needs {command[0]}")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("inner", [(), INNER_VOLUMES], ids=["plain", "nested"])
 def test_commands_fill_mount_points_in_a_read_only_root(site: Path, inner: tuple[str, ...]) -> None:
     unshare = ("unshare", "--user", "--map-root-user", "--mount")
@@ -90,6 +93,7 @@ def test_commands_fill_mount_points_in_a_read_only_root(site: Path, inner: tuple
     fill_all(site, [*unshare, "sh", "-ec", MOUNTING, "sh"], VOLUMES + inner)
 
 
+@pytest.mark.long
 @pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
 def test_commands_fill_volumes_that_only_their_group_may_write(site: Path) -> None:
     """Kubernetes' fsGroup gives a pod such volumes. The user can't read their ``lost+found``."""

@@ -19,6 +19,8 @@ from support.queues.background import background_broker
 from support.queues.broker import Broker
 from support.queues.deployment import Deployment, make_deployment
 
+pytestmark = pytest.mark.extended
+
 Capture = pytest.CaptureFixture[str]
 
 

@@ -23,6 +23,8 @@ from ciphermq.server.settings import Address, load_server_settings
 from support.queues.deployment import now_ms
 from support.user.terminal import Terminal
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.fixture(autouse=True)
 def directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
@@ -156,7 +158,7 @@ def test_ciphermq_home_chooses_the_directory(
     assert init(capsys)[1]["home"] == str(directory / "elsewhere")
 
 
-@pytest.mark.extended
+@pytest.mark.long
 def test_a_passphrase_comes_from_a_file_or_the_environment(
     directory: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -186,7 +188,6 @@ def test_git_ignores_all_private_keys(directory: Path) -> None:
     assert added.splitlines() == ["carol.request"]
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
 def test_a_passphrase_from_a_file_of_windows_is_the_one_that_a_person_types(
     directory: Path, monkeypatch: pytest.MonkeyPatch, encoding: str
@@ -212,7 +213,7 @@ def test_without_a_terminal_init_says_how_to_give_a_passphrase(
     assert "missing" in capsys.readouterr().err
 
 
-@pytest.mark.extended
+@pytest.mark.long
 def test_without_a_terminal_it_says_that_the_administrators_keys_have_no_passphrase(
     directory: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -226,7 +227,7 @@ def test_without_a_terminal_it_says_that_the_administrators_keys_have_no_passphr
     assert capsys.readouterr().err == ""
 
 
-@pytest.mark.extended
+@pytest.mark.long
 def test_a_command_that_was_pasted_behind_it_is_no_passphrase(directory: Path) -> None:
     with Terminal("init", "d", cwd=directory) as terminal:
         terminal.type("ciphermq server")  # before anything is asked
@@ -242,7 +243,7 @@ def test_a_command_that_was_pasted_behind_it_is_no_passphrase(directory: Path) -
     assert not (directory / "d").exists()
 
 
-@pytest.mark.extended
+@pytest.mark.long
 def test_at_a_terminal_init_asks_for_a_passphrase_without_echo(directory: Path) -> None:
     with Terminal("init", "d", cwd=directory) as terminal:
         terminal.expect("New passphrase")

@@ -58,6 +58,7 @@ def test_a_trial_deployment_lists_what_is_off(do, capsys, monkeypatch):
     assert "off  audit trail (audit.enabled = true)" in capsys.readouterr().out
 
 
+@pytest.mark.long
 def test_a_broker_with_another_host_name_still_renews(do):
     do("init --production")
     do("ca server --host Queue.example.org")
@@ -65,6 +66,7 @@ def test_a_broker_with_another_host_name_still_renews(do):
     assert off(do("config check")) == set()
 
 
+@pytest.mark.long
 def test_removed_clients_and_other_programs_are_not_enrolled(do):
     do("init --production")
     do("identity add shop")

@@ -551,6 +551,7 @@ def test_a_move_to_a_cluster_needs_the_old_catalog(server: Path) -> None:
             start(server)
 
 
+@pytest.mark.long
 def test_another_postgresql_catalog_stops_the_start_until_a_repair(
     server: Path, capsys: Capture
 ) -> None:
@@ -600,6 +601,7 @@ def test_a_server_of_a_cluster_may_lose_its_data_directory(server: Path) -> None
     asyncio.run(check_before_start(settings, config))
 
 
+@pytest.mark.long
 def test_the_previous_broker_and_this_one_share_a_directory(
     previous_release: Path, tmp_path: Path
 ) -> None:

@@ -72,6 +72,7 @@ def set_value(deployment: Deployment, key: str, value: str) -> None:
 # --- ready and drained ----------------------------------------------------------------------------
 
 
+@pytest.mark.long
 def test_the_server_says_when_it_is_ready_and_ends_on_sigterm(
     deployment: Deployment, servers: Servers
 ) -> None:
@@ -272,6 +273,7 @@ def test_a_catalog_of_another_at_rest_key_stops_the_start(
     assert "at-rest key" in said
 
 
+@pytest.mark.long
 def test_the_garbage_collector_skips_the_objects_of_the_start() -> None:
     before = gc.get_threshold()
     made = [[] for _ in range(2_000)]

@@ -16,6 +16,8 @@ from ciphermq.cli.common.errors import ending, exit_status
 from ciphermq.cli.main import make_app, run
 from support.waiting import TIMEOUT
 
+pytestmark = pytest.mark.extended
+
 
 def ended_by(error: BaseException, *, as_json: bool = False) -> int:
     with ending(as_json) as end:

@@ -25,6 +25,7 @@ def narrow_terminal(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("COLUMNS", "80")
 
 
+@pytest.mark.extended
 def test_every_help_fits_and_has_all_its_text_but_no_python_types(capsys: Capture) -> None:
     for words, command in all_commands(typer.main.get_command(make_app()), []):
         assert run([*words, "--help"]) == 0

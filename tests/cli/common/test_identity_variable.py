@@ -12,6 +12,8 @@ from ciphermq.cli.main import make_app, run
 from cli.live import deployment
 from support.security.softhsm import PIN, make_softhsm
 
+pytestmark = pytest.mark.extended
+
 __all__ = ["deployment"]
 
 

@@ -17,6 +17,8 @@ from ciphermq.testing.processes import CommandProcess
 from support.queues.clients import deployment, template
 from support.queues.deployment import Deployment
 
+pytestmark = pytest.mark.extended
+
 __all__ = ["deployment", "template"]
 
 Capture = pytest.CaptureFixture[str]

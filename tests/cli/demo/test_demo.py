@@ -33,6 +33,7 @@ MEMBERS = {
 }
 
 
+@pytest.mark.extended
 def test_the_demo_reports_no_loss_as_json_and_leaves_nothing(tmp_path: Path) -> None:
     process = start(tmp_path, "--messages", str(COUNT), "--json")
     output, errors = process.communicate(timeout=TIMEOUT)
@@ -49,6 +50,7 @@ def test_the_demo_reports_no_loss_as_json_and_leaves_nothing(tmp_path: Path) -> 
     assert processes_in(tmp_path) == []
 
 
+@pytest.mark.extended
 def test_the_demo_runs_with_the_receivers_key_on_a_token(tmp_path: Path) -> None:
     """The receiver opens messages, also after a kill, with a key that never leaves the token."""
     softhsm.require()
@@ -71,7 +73,7 @@ def test_the_demo_runs_with_the_receivers_key_on_a_token(tmp_path: Path) -> None
     assert processes_in(tmp_path) == []
 
 
-@pytest.mark.extended
+@pytest.mark.long
 def test_the_demo_prints_a_table_and_can_keep_its_files(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -90,7 +92,7 @@ def test_the_demo_prints_a_table_and_can_keep_its_files(
     assert str(kept) in capsys.readouterr().err
 
 
-@pytest.mark.extended
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("number", "started"),
     [(signal.SIGINT, " receive "), (signal.SIGTERM, " server "), (signal.SIGHUP, " server ")],
@@ -117,7 +119,7 @@ def test_a_process_is_killed_after_ctrl_c_has_interrupted_a_poll(
     assert process.returncode == -signal.SIGKILL
 
 
-@pytest.mark.extended
+@pytest.mark.long
 def test_a_killed_demo_leaves_no_process(tmp_path: Path) -> None:
     process = start(tmp_path)
     until(lambda: any(" receive " in each for each in processes_in(tmp_path)), "a receiver")

@@ -17,7 +17,7 @@ from support.queues.services import place
 from support.user.terminal import Terminal
 from support.user.terminals import Terminals
 
-pytestmark = pytest.mark.extended
+pytestmark = pytest.mark.long
 
 READY = "the service is ready"
 

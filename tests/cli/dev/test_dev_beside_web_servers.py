@@ -12,7 +12,7 @@ from ciphermq.testing.processes import free_port
 from support.user.terminals import Terminals
 from support.waiting import TIMEOUT
 
-pytestmark = pytest.mark.extended
+pytestmark = pytest.mark.long
 
 BILLING = """
 import ciphermq

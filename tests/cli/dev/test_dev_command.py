@@ -153,6 +153,7 @@ def wait_until_no_process_is_left(terminals: Terminals) -> None:
         os.close(descriptor)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("name", "status"), [("SIGINT", 0), ("SIGKILL", -9)])
 def test_a_signal_leaves_no_process(terminals: Terminals, name: str, status: int) -> None:
     dev = start_with_a_child(terminals)
@@ -161,6 +162,7 @@ def test_a_signal_leaves_no_process(terminals: Terminals, name: str, status: int
     wait_until_no_process_is_left(terminals)
 
 
+@pytest.mark.long
 def test_further_ctrl_cs_kill_a_handler_that_hangs(terminals: Terminals) -> None:
     dev = start_with_a_child(terminals)
     terminals.run("echo tea | ciphermq send billing - --identity shop")
@@ -174,7 +176,7 @@ def test_further_ctrl_cs_kill_a_handler_that_hangs(terminals: Terminals) -> None
     wait_until_no_process_is_left(terminals)
 
 
-@pytest.mark.extended
+@pytest.mark.long
 def test_the_log_says_when_a_slow_handler_is_killed(terminals: Terminals) -> None:
     dev = start_with_a_child(terminals)
     terminals.run("echo tea | ciphermq send billing - --identity shop")
@@ -182,12 +184,14 @@ def test_the_log_says_when_a_slow_handler_is_killed(terminals: Terminals) -> Non
     dev.shows("killing this process, which has not stopped in 10 seconds").wait()
 
 
+@pytest.mark.long
 def test_the_broker_is_that_of_the_named_deployment(terminals: Terminals) -> None:
     port = free_port()
     dev = terminals.start(f"ciphermq dev --port {port}", CIPHERMQ_HOME="elsewhere")
     dev.shows(f"ready on 127.0.0.1:{port}").stop()
 
 
+@pytest.mark.long
 def test_a_broker_that_cannot_start_ends_the_command(terminals: Terminals) -> None:
     with socket.create_server(("127.0.0.1", port := free_port())):
         dev = terminals.start(f"ciphermq dev billing --port {port}")
@@ -306,6 +310,7 @@ def test_a_broker_that_stores_on_other_machines_is_refused(tmp_path, config, nam
         LocalDeployment(made.home, None, MergedLog([]))
 
 
+@pytest.mark.long
 def test_a_dotenv_file_redirects_no_client(terminals: Terminals) -> None:
     terminals.save("shop.py", WITH_DOTENV.format(unused=free_port()))
     dev = terminals.start(f"ciphermq dev shop --port {(port := free_port())}").shows(READY)

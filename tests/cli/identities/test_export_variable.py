@@ -20,6 +20,8 @@ from support.queues.deployment import Deployment, now_ms
 from support.security.self_renewal import enrolled_deployment
 from support.security.variables import Platform, aged_deployment, platform, value_of
 
+pytestmark = pytest.mark.extended
+
 __all__ = ["platform"]
 
 Capture = pytest.CaptureFixture[str]

@@ -37,6 +37,7 @@ def deployment(
         yield made
 
 
+@pytest.mark.long
 def test_a_group_is_created_used_changed_and_deleted(
     deployment: Deployment, capsys: Capture, tmp_path: Path
 ) -> None:

@@ -145,6 +145,7 @@ def test_tokens_of_one_label_are_told_apart_by_their_numbers(hsm: SoftHsm, capsy
         assert [key["id"] for key in found["keys"]] == [f"0{number}"]
 
 
+@pytest.mark.long
 def test_a_pin_comes_from_a_file_or_the_prompt(
     hsm: SoftHsm, capsys: Capture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -182,6 +183,7 @@ def received_by_carol(capsys: Capture) -> str:
     return out
 
 
+@pytest.mark.long
 def test_an_identity_on_a_token_receives_messages(
     hsm: SoftHsm, deployment: Deployment, broker: Broker, capsys: Capture
 ) -> None:

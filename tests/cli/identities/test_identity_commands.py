@@ -30,6 +30,8 @@ from support.queues.deployment import Deployment, now_ms
 from support.security import odd_certificates as odd
 from support.user.terminal import Terminal
 
+pytestmark = pytest.mark.extended
+
 Capture = pytest.CaptureFixture[str]
 
 
@@ -120,7 +122,7 @@ def test_add_makes_several_identities_and_prints_the_next_step(
     assert deployment.load("carol").current_key.suite is Suite.X25519
 
 
-@pytest.mark.extended
+@pytest.mark.long
 def test_keys_are_encrypted_when_there_is_a_passphrase(
     deployment: Deployment, capsys: Capture, tmp_path: Path
 ) -> None:
@@ -238,7 +240,7 @@ def test_show_warns_of_an_expiring_certificate(
 # --- export and import ----------------------------------------------------------------------------
 
 
-@pytest.mark.extended
+@pytest.mark.long
 def test_one_file_is_all_that_another_machine_needs(
     deployment: Deployment,
     capsys: Capture,
@@ -292,7 +294,6 @@ def test_importing_a_file_that_is_not_an_identity_is_refused(
 # --- request and sign -----------------------------------------------------------------------------
 
 
-@pytest.mark.extended
 def test_request_sign_and_import_move_no_private_key(
     deployment: Deployment, capsys: Capture, laptop: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -455,7 +456,6 @@ def test_ca_status_shows_counts_and_warnings(
     assert "`ciphermq identity renew alice`" in err
 
 
-@pytest.mark.extended
 @pytest.mark.posix
 def test_an_encrypted_ca_issues_only_with_its_passphrase(
     deployment: Deployment, capsys: Capture, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -479,7 +479,7 @@ def test_an_encrypted_ca_issues_only_with_its_passphrase(
     assert Identity.load(home / "identities" / "bob").name == "bob"
 
 
-@pytest.mark.extended
+@pytest.mark.long
 @pytest.mark.posix
 def test_a_mistyped_passphrase_is_asked_for_again(
     deployment: Deployment, capsys: Capture, tmp_path: Path

@@ -13,6 +13,8 @@ from cli.live import copied_deployment
 from cli.stored import run_json
 from support.queues.deployment import Deployment
 
+pytestmark = pytest.mark.extended
+
 Capture = pytest.CaptureFixture[str]
 
 

@@ -173,7 +173,7 @@ def test_a_file_of_fips_mode_opens_in_that_mode_after_a_change_outside_it(
         assert stored.read("second") == b"password"
 
 
-@pytest.mark.extended
+@pytest.mark.long
 def test_both_passphrases_can_be_typed(holders: dict[str, Holder]) -> None:
     holder = holders["ca"]
     with Terminal(*holder.command, cwd=Path()) as terminal:
@@ -184,7 +184,7 @@ def test_both_passphrases_can_be_typed(holders: dict[str, Holder]) -> None:
     assert holder.opens_with("second")
 
 
-@pytest.mark.extended
+@pytest.mark.long
 @pytest.mark.parametrize("kind", ["identity", "ca"])
 def test_the_new_passphrase_may_come_through_a_pipe(holders: dict[str, Holder], kind: str) -> None:
     holder = holders[kind]

@@ -118,6 +118,7 @@ def test_any_other_option_without_an_effect_gets_one_warning(
     assert warnings_of(capsys, f"{command} {option}") == [option.split(maxsplit=1)[0]]
 
 
+@pytest.mark.long
 def test_a_timer_for_an_unencrypted_ca_warns_of_a_passphrase(capsys: Capture) -> None:
     assert not warnings_of(capsys, "ca enrol alice")
     command = "service install renewal --print --passphrase-file secret"

@@ -13,7 +13,7 @@ from ciphermq.testing.processes import CommandProcess, free_port
 from cli.live import deployment
 from support.queues.deployment import Deployment
 
-pytestmark = pytest.mark.extended
+pytestmark = pytest.mark.long
 
 __all__ = ["deployment"]
 

@@ -78,6 +78,7 @@ def test_a_rerun_has_no_effect_and_says_so(content, capsys) -> None:
     assert content[:13] not in stored
 
 
+@pytest.mark.long
 @either_size
 def test_another_path_content_header_or_destination_is_another_document(content, broker) -> None:
     Path("in").write_bytes(content)
@@ -226,6 +227,7 @@ def test_a_lost_secret_is_an_error_until_nothing_needs_it(capsys) -> None:
     assert received() == [SMALL] * 2
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("release", [RELEASE_2_2, RELEASES[-1]], ids=["2.2.0", "previous"])
 def test_documents_that_a_release_has_sent_are_not_sent_again(
     release: str, tmp_path_factory: pytest.TempPathFactory, monkeypatch: pytest.MonkeyPatch

@@ -216,6 +216,7 @@ def test_outcomes_are_printed_after_their_table_was_pruned(broker, stack) -> Non
     assert child.process.wait(TIMEOUT) == 0
 
 
+@pytest.mark.long
 def test_lines_are_stored_before_the_broker_is_first_reached(broker, stack) -> None:
     broker.stop()
     lines = [{"id": n, "key": n % 2, "payload": str(n)} for n in range(4)]

@@ -19,6 +19,8 @@ from cli.stored import run_json
 from support.queues.broker import Broker
 from support.queues.deployment import Deployment
 
+pytestmark = pytest.mark.extended
+
 __all__ = ["broker", "deployment"]
 
 

@@ -66,6 +66,7 @@ def test_receipt_queues_are_summed_unless_paused(terminal: Terminal, capsys: Cap
     assert folded.split() == ["(2", "receipt", "queues)", "internal", "-", *"33333"]
 
 
+@pytest.mark.extended
 @pytest.mark.usefixtures("broker")
 def test_only_a_terminal_folds_receipt_queues(terminal: Terminal, capsys: Capture) -> None:
     receipts = f"bob/receipts-{'0' * 24}"

@@ -13,7 +13,7 @@ from ciphermq.testing.processes import CommandProcess, free_port
 from support.queues.deployment import Deployment, make_deployment
 from support.waiting import TIMEOUT, until
 
-pytestmark = pytest.mark.extended
+pytestmark = pytest.mark.long
 
 CONNECTED = "connected"
 WAITING = "nothing listens"

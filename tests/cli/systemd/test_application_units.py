@@ -16,6 +16,8 @@ from ciphermq.cli.main import run
 from support.queues.deployment import make_deployment
 from support.user.systemd import USER, environment_of, verified
 
+pytestmark = pytest.mark.extended
+
 Capture = pytest.CaptureFixture[str]
 
 as_root = pytest.mark.skipif(os.geteuid() != 0, reason="only root can give files away")
@@ -130,7 +132,7 @@ def test_a_directory_with_special_characters_stays_a_path(
     assert verified(top / "ciphermq-billing.service")["WorkingDirectory"].endswith("100%% é")
 
 
-@pytest.mark.extended
+@pytest.mark.long
 def test_an_encrypted_identity_needs_the_right_passphrase(top: Path, capsys: Capture) -> None:
     (top / "right").write_text("a long random line\n")
     (top / "wrong").write_text("another line\n")
@@ -185,6 +187,7 @@ def can_read(user: str, path: Path) -> bool:
     return done.returncode == 0
 
 
+@pytest.mark.long
 @as_root
 def test_on_one_server_each_user_reads_only_its_own_key(top: Path, capsys: Capture) -> None:
     keys = {

@@ -13,6 +13,8 @@ from ciphermq.cli.main import run
 from support.queues.deployment import make_deployment
 from support.user.systemd import USER, verified
 
+pytestmark = pytest.mark.extended
+
 Capture = pytest.CaptureFixture[str]
 
 

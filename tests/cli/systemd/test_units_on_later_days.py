@@ -24,6 +24,8 @@ from support.queues.deployment import make_deployment
 from support.user.systemd import USER
 from support.waiting import TIMEOUT
 
+pytestmark = pytest.mark.extended
+
 as_root = pytest.mark.skipif(os.geteuid() != 0, reason="only root can give files away")
 
 BILLING = 'import ciphermq\nservice = ciphermq.Service("billing", database="billing.db")\n'
@@ -186,7 +188,6 @@ def test_a_repeated_installation_replaces_the_running_process(top, capsys, progr
 
 
 @as_root
-@pytest.mark.extended
 @pytest.mark.parametrize("end", [CommandProcess.stop, CommandProcess.kill])
 def test_the_units_users_get_what_root_has_left_from_its_trials(top, systemctl, monkeypatch, end):
     subprocess.run(["chown", "-R", "nobody", "."], check=True)

@@ -5,12 +5,16 @@ from __future__ import annotations
 import asyncio
 from types import SimpleNamespace
 
+import pytest
+
 from ciphermq.client.receiving import settlements
 from ciphermq.server.sessions import audit_entries
 from ciphermq.service.attempt_counts import FirstDeadLetter
 from ciphermq.service.calls import dead_letter_check
 from ciphermq.service.calls.borrowed_loop import BorrowedLoop
 from support.waiting import TIMEOUT
+
+pytestmark = pytest.mark.extended
 
 
 async def test_a_worker_without_the_right_keeps_its_copy_and_causes_no_refusal(

@@ -14,6 +14,8 @@ from ciphermq.errors import ClockWrong, ConnectFailed
 from support.machine.passing_days import calendar
 from support.waiting import TIMEOUT
 
+pytestmark = pytest.mark.extended
+
 __all__ = ["calendar"]
 
 MINUTE = 60 / DAY

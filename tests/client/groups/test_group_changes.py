@@ -158,7 +158,7 @@ def breaches(world: World) -> Iterator[str]:
                     yield f"the owner's senders use version {record.version}, which {member} opens"
 
 
-@pytest.mark.extended
+@pytest.mark.long
 @pytest.mark.parametrize("is_clock_behind", [False, True])
 @pytest.mark.parametrize(
     ("members", "steps"), [(["bob"], sized(4, soak=5)), (["bob", "carol"], sized(3, soak=4))]
@@ -169,7 +169,7 @@ def test_a_removed_member_never_gets_a_later_key(
     explore([first_world(members)], members, steps, is_clock_behind)
 
 
-@pytest.mark.extended
+@pytest.mark.long
 @pytest.mark.parametrize("is_clock_behind", [False, True])
 def test_no_removal_is_undone_after_each_copy_has_removed_another_member(
     is_clock_behind: bool,
@@ -186,7 +186,7 @@ def test_no_removal_is_undone_after_each_copy_has_removed_another_member(
     explore(forked, members, sized(2, soak=3), is_clock_behind)
 
 
-@pytest.mark.extended
+@pytest.mark.long
 @pytest.mark.parametrize("is_clock_behind", sized([False], soak=[False, True]))
 @pytest.mark.parametrize("members", sized([[NEWCOMER]], soak=[[NEWCOMER], ["bob", NEWCOMER]]))
 def test_no_removal_of_a_member_is_undone_whose_addition_was_never_confirmed(

@@ -16,6 +16,8 @@ from ciphermq.client.receiving.acks import Carrier, DeliveryInfo
 from ciphermq.errors import BatchTooOld, DuplicateConflict, InboxError
 from ciphermq.protocol import bitmap
 
+pytestmark = pytest.mark.extended
+
 BATCHES = 300
 
 

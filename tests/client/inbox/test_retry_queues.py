@@ -157,6 +157,7 @@ with ciphermq.sync.connect(url, identity=identity) as client:
 """
 
 
+@pytest.mark.long
 async def test_the_entries_that_b2_stored_under_a_retry_queue_count(
     broker: Broker,
     deployment: Deployment,

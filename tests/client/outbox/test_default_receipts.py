@@ -33,6 +33,8 @@ from support.sql.databases import Database
 from support.sql.outboxes import AnyOutbox, MakeOutbox, Worker, make_outbox
 from support.waiting import TIMEOUT, until_async
 
+pytestmark = pytest.mark.extended
+
 __all__ = ["make_outbox"]
 
 
@@ -259,7 +261,7 @@ async def test_an_outbox_without_the_table_names_its_migration_and_still_sends(
     assert "schema_sql(since=1)" in caplog.text
 
 
-@pytest.mark.extended
+@pytest.mark.long
 async def test_a_relay_of_the_previous_release_resends_what_the_broker_has_lost(
     broker: Broker, alice: Client, bob: Client, make_outbox: MakeOutbox, previous_release: Path
 ) -> None:

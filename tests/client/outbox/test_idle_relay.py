@@ -14,6 +14,8 @@ from ciphermq.client.outbox.sqlite.sqlite_tables import SqliteRelayDatabase
 from support.queues.periodic_jobs import no_periodic_jobs
 from support.waiting import until_async
 
+pytestmark = pytest.mark.extended
+
 __all__ = ["no_periodic_jobs"]
 
 

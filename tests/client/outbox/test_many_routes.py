@@ -37,6 +37,7 @@ def largest_cache(relay):
     return max(map(len, caches))
 
 
+@pytest.mark.long
 async def test_a_forgotten_route_continues_its_sequence_numbers(alice, make_outbox):
     stored = make_outbox()
     async with Worker(alice, None, "events") as worker, alice.relay(stored.outbox) as relay:
@@ -50,6 +51,7 @@ async def test_a_forgotten_route_continues_its_sequence_numbers(alice, make_outb
         assert second == (stream, number + 1)
 
 
+@pytest.mark.long
 async def test_a_relay_and_its_successor_keep_few_routes(alice, bob, make_outbox):
     stored = make_outbox()
     for _ in range(2):
@@ -60,6 +62,7 @@ async def test_a_relay_and_its_successor_keep_few_routes(alice, bob, make_outbox
                 assert largest_cache(relay) <= 6
 
 
+@pytest.mark.long
 async def test_a_receipt_counts_after_the_idle_routes_were_forgotten(
     alice, bob, make_outbox, tmp_path
 ):

@@ -20,6 +20,8 @@ from ciphermq.service.setup_warnings import _silent_peers
 from support.sql.outboxes import Worker, make_outbox
 from support.waiting import until_async
 
+pytestmark = pytest.mark.extended
+
 __all__ = ["make_outbox"]
 
 REMINDERS = 4000
@@ -82,6 +84,7 @@ class Reads:
         return result
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("parked", [False, True])
 async def test_a_relay_reads_no_reminders_while_idle_or_for_a_live_message(
     parked, make_outbox, alice, bob, tmp_path, monkeypatch

@@ -19,6 +19,8 @@ from ciphermq.protocol.pause_notice import PauseNotice
 from support.sql.outboxes import make_outbox
 from support.waiting import until_async
 
+pytestmark = pytest.mark.extended
+
 __all__ = ["make_outbox"]
 
 MINUTE, HOUR, DAY = 60_000, 3_600_000, 86_400_000

@@ -17,6 +17,8 @@ from support.machine.passing_days import calendar
 from support.sql.outboxes import Worker, make_outbox
 from support.waiting import TIMEOUT, until_async
 
+pytestmark = pytest.mark.extended
+
 __all__ = ["calendar", "make_outbox"]
 
 

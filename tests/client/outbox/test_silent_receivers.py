@@ -13,6 +13,8 @@ from ciphermq.protocol.pause_notice import PauseNotice
 from ciphermq.service.setup_warnings import _silent_peers
 from support.sql.outboxes import make_outbox
 
+pytestmark = pytest.mark.extended
+
 __all__ = ["make_outbox"]
 
 MINUTE, HOUR = 60_000, 3_600_000

@@ -185,7 +185,7 @@ def _trust_many(path: Path, first: int) -> None:
         trust.trust(f"client-{index}", bytes([index]) * 32, NOW_MS)
 
 
-@pytest.mark.extended
+@pytest.mark.long
 def test_processes_do_not_lose_each_others_lines(trust: TrustFile) -> None:
     context = multiprocessing.get_context("forkserver")
     workers = [

@@ -10,6 +10,8 @@ from client.helpers.handler_worker import Worker, kind, url, worker
 from support.queues.call_endings import CALL_TIMEOUT, ENDINGS, Calls, without_collection
 from support.waiting import until_async
 
+pytestmark = pytest.mark.extended
+
 __all__ = ["kind", "url", "worker"]
 
 

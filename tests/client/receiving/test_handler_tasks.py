@@ -8,6 +8,8 @@ import pytest
 
 from ciphermq import Client, Message
 
+pytestmark = pytest.mark.extended
+
 
 async def test_more_slots_do_not_block_the_event_loop_for_longer(
     bob: Client, monkeypatch: pytest.MonkeyPatch

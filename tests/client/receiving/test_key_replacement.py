@@ -17,6 +17,8 @@ from support.queues.deployment import now_ms
 from support.security.replaced_keys import change_key, copy_of
 from support.waiting import TIMEOUT, until_async
 
+pytestmark = pytest.mark.extended
+
 MAX_TRIES = 2
 
 

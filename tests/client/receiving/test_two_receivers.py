@@ -15,6 +15,8 @@ from ciphermq.errors import StoreError
 from support.queues.broker import Broker
 from support.queues.clients import Join
 
+pytestmark = pytest.mark.extended
+
 MIB = 1 << 20
 
 
@@ -64,7 +66,6 @@ async def test_the_other_receiver_gets_what_a_block_leaves(
         await broker.holds("dead.work", 1, 0)
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("fault", ["cut", "restart", "full disk"])
 async def test_one_of_two_receivers_gets_a_large_payload_whole(
     broker: Broker,

@@ -363,6 +363,7 @@ def stack() -> Iterator[ExitStack]:
         yield made
 
 
+@pytest.mark.long
 def test_two_processes_delete_at_once(web: WebServer, stack: ExitStack) -> None:
     web.go_to(90)
     pipes = dict.fromkeys(("stdin", "stdout", "stderr"), subprocess.PIPE)

@@ -29,6 +29,8 @@ from ciphermq.protocol import keyrecord
 from support.queues.deployment import Deployment
 from support.security.scheduled import schedule
 
+pytestmark = pytest.mark.extended
+
 HEAD = 'name = "bob"\nurl = ""\n'
 TOKEN = 'custody = "pkcs11"\nsuite = "P256"\n[token]\nmodule = "m.so"\nlabel = "a"\n'
 
@@ -287,6 +289,7 @@ def test_another_thread_may_derive_a_key_during_a_reload(bob_path: Path) -> None
     assert all(map(keys.is_stored, derived))
 
 
+@pytest.mark.long
 def test_another_thread_may_forget_a_key_during_a_reload(bob_path: Path) -> None:
     keys = keys_of(bob_path)
     keys.reload()

@@ -162,6 +162,7 @@ async def test_an_outbox_keeps_the_delay(
     assert (await received(broker, bob, "b", "c", "later"))["later"] >= 0.9
 
 
+@pytest.mark.extended
 @client_only
 async def test_an_outbox_of_an_older_version_goes_on(
     broker: Broker, alice: Client, bob: Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

@@ -19,6 +19,8 @@ from support.queues.deployment import Deployment
 from support.security.adversary_kit import SECRET, received
 from support.security.scheduled import schedule
 
+pytestmark = pytest.mark.extended
+
 __all__ = ["calendar"]
 
 Send = Callable[[Client, timedelta], Awaitable[object]]
@@ -79,7 +81,6 @@ async def test_only_a_receiver_whose_key_rotates_causes_a_refusal(
             await alice.sender(to).send("x", delay=timedelta(days=365))
 
 
-@pytest.mark.extended
 async def test_a_certificate_that_expires_soon_is_not_taken_for_a_schedule(
     deployment: Deployment, broker: Broker, calendar: Calendar
 ) -> None:
@@ -124,7 +125,6 @@ async def test_a_relay_sends_what_was_added_and_warns_once(
         assert (await client.queue_info("bob"))["messages_delayed"] == 2
 
 
-@pytest.mark.extended
 async def test_the_limit_that_the_refusal_names_saves_the_message(
     deployment: Deployment, broker: Broker, calendar: Calendar
 ) -> None:

@@ -11,6 +11,8 @@ from ciphermq.errors import QueueFull, Unroutable, WaitTimeout
 from ciphermq.server.sessions.publishing import PublishHandler
 from support.waiting import TIMEOUT, until_async
 
+pytestmark = pytest.mark.extended
+
 MESSAGES = [b"%03d" % number + bytes(900) for number in range(8)]
 
 

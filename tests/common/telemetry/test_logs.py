@@ -53,6 +53,7 @@ def test_a_line_is_json_with_time_level_message_and_fields(tmp_path: Path) -> No
     assert len((tmp_path / "info.log").read_text().splitlines()) == 1
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("whole_lines", [0, 2])
 def test_a_line_that_a_kill_has_cut_short_spoils_no_other(tmp_path: Path, whole_lines: int) -> None:
     path = tmp_path / "info.log"

@@ -43,6 +43,7 @@ def open_logs(directory: Path, **members: Any) -> Logging:
     return start_logging(LoggingSection(directory=directory, console=False, **members))
 
 
+@pytest.mark.long
 @given(
     st.lists(
         st.tuples(st.sampled_from(KINDS), st.lists(texts, min_size=5, max_size=5), st.integers(0)),
@@ -130,6 +131,7 @@ async def test_the_message_log_can_be_switched_off(tmp_path: Path, members: dict
     assert (tmp_path / "info.log").read_text() == ""
 
 
+@pytest.mark.extended
 async def test_files_are_rotated_by_their_size(tmp_path: Path) -> None:
     logs = open_logs(tmp_path, max_size_mb=0.5, backups=100)
     for number in range(12_000):

@@ -73,6 +73,7 @@ def test_an_opener_opens_what_was_sealed_to_it(opener: Opener) -> None:
     assert opener.unwrap(wrapped, INFO) == SESSION_KEY
 
 
+@pytest.mark.extended
 def test_an_opener_opens_many(opener: Opener) -> None:
     """A shared secret begins with a zero byte once in 256 times: devices drop it, or don't."""
     for number in range(300):

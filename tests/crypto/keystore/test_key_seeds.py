@@ -12,6 +12,8 @@ from ciphermq.crypto.keystore.files import FileOpener
 from ciphermq.crypto.keystore.seeds import KeySeed
 from ciphermq.protocol.suites import Suite
 
+pytestmark = pytest.mark.extended
+
 VECTORS = json.loads((Path(__file__).parents[2] / "vectors" / "seeds.json").read_text())
 
 

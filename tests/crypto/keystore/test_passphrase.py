@@ -72,7 +72,7 @@ def test_a_box_with_invalid_scrypt_parameters_is_refused(cost: tuple[int, int, i
         open_box(odd)
 
 
-@pytest.mark.extended
+@pytest.mark.long
 def test_the_strong_cost_is_within_reason() -> None:
     assert open_box(passphrase.seal(b"x", b"s", b"l", STRONG), b"x", b"l") == b"s"
 

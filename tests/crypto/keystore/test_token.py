@@ -35,6 +35,8 @@ from support.security.faulty import Faults, put_between
 from support.security.softhsm import SoftHsm, make_softhsm
 from support.waiting import TIMEOUT
 
+pytestmark = pytest.mark.extended
+
 SESSION_KEY = bytes(range(32))
 
 
@@ -109,7 +111,6 @@ def hashes_of(data: bytes) -> bytes:
     return digest.finalize()
 
 
-@pytest.mark.extended
 def test_an_rsa_key_of_either_decrypts(hsm: SoftHsm) -> None:
     hsm.make_rsa("0b")
     token = hsm.token()
@@ -154,7 +155,6 @@ def test_a_signature_that_is_not_the_certificates_goes_nowhere(hsm: SoftHsm) -> 
 # --- finding -------------------------------------------------------------------------------------
 
 
-@pytest.mark.extended
 def test_discovery_lists_tokens_mechanisms_and_keys(hsm: SoftHsm) -> None:
     hsm.make_ec("0a")
     hsm.make_rsa("0b")
@@ -206,7 +206,6 @@ def test_a_new_key_takes_nobodys_id(hsm: SoftHsm) -> None:
     assert token.make_p256("b", may=("sign",), key_id=made) == made
 
 
-@pytest.mark.extended
 def test_a_key_of_the_wrong_kind_is_refused_at_once(hsm: SoftHsm) -> None:
     hsm.make_rsa("0b")
     token = hsm.token()
@@ -266,7 +265,6 @@ def test_a_wrong_pin_is_tried_once(hsm: SoftHsm, faults: Faults) -> None:
     assert hsm.token().private_keys() == [], "the right one is another matter"
 
 
-@pytest.mark.extended
 def test_a_child_does_not_try_it_again_either(hsm: SoftHsm) -> None:
     program = f"""
         import os
@@ -514,7 +512,7 @@ def test_an_owners_errors_are_the_callers(hsm: SoftHsm) -> None:
 # --- forks ---------------------------------------------------------------------------------------
 
 
-@pytest.mark.extended
+@pytest.mark.long
 @pytest.mark.parametrize("fork", ["fork_with_hooks", "fork_without_hooks"])
 def test_a_child_has_an_owner_of_its_own(hsm: SoftHsm, fork: str) -> None:
     """Parent and child use one token, each through its own copy of the module."""
@@ -561,7 +559,6 @@ def test_a_softhsm_token_works_again_after_it_is_removed_and_put_back(hsm: SoftH
         assert opens(opener)
 
 
-@pytest.mark.extended
 def test_a_token_that_is_not_there_at_the_start_is_unavailable(hsm: SoftHsm) -> None:
     made = hsm.token().make_p256("x", may=("derive",))
     public = TokenOpener.find(hsm.token(), made).public_key

@@ -18,6 +18,8 @@ from ciphermq.errors import WrapRefused
 from ciphermq.protocol.suites import Suite
 from support.security.softhsm import make_softhsm
 
+pytestmark = pytest.mark.extended
+
 VECTORS = json.loads((Path(__file__).parents[2] / "vectors" / "hpke_rfc9180.json").read_text())
 (VECTOR,) = (each for each in VECTORS["vectors"] if each["suite"] == "P256")
 CURVE = ec.SECP256R1()

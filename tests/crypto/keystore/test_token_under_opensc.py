@@ -117,6 +117,7 @@ def test_the_manuals_label_opens_the_brokers_key(opensc, card):
         configured_catalog(load_server_settings(config))
 
 
+@pytest.mark.long
 async def test_a_running_receiver_follows_changes_of_its_key(card, deployment, broker):
     add = ("identity", "add", "carol", "--no-passphrase", "--token", LABEL, "--signing-key", "new")
     await asyncio.to_thread(command, *add)
@@ -139,6 +140,7 @@ async def test_a_running_receiver_follows_changes_of_its_key(card, deployment, b
 # --- other processes on the same card -------------------------------------------------------------
 
 
+@pytest.mark.long
 def test_every_call_sees_a_key_that_another_process_has_made(opensc, card):
     token = token_of(opensc)
     first = TokenOpener.make(token)
@@ -169,6 +171,7 @@ def test_either_versions_label_finds_the_card(opensc, card, recorded):
         assert TokenAddress("", recorded).may_be(TokenAddress("", shown))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("has_serial", [True, False], ids=["identity.toml", "token.json"])
 def test_a_renamed_card_is_found_and_its_namesake_gets_no_pin(opensc, card, has_serial):
     command("init", "home", "--no-passphrase")

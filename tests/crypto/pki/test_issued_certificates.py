@@ -16,6 +16,8 @@ from ciphermq.errors import AuthorityError
 from support.security import odd_certificates as odd
 from support.security.odd_certificates import DAY_MS, NOW_MS
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.fixture
 def authority(tmp_path: Path) -> Authority:

@@ -23,6 +23,8 @@ from ciphermq.crypto.pki.renewing import RenewalOutcome
 from ciphermq.crypto.pki.verify import ChainVerifier
 from ciphermq.errors import AuthorityError, CertificateError, IdentityError
 
+pytestmark = pytest.mark.extended
+
 START_MS = 1_800_000_000_000
 
 
@@ -155,7 +157,6 @@ def test_a_certificate_that_the_ca_has_no_record_of_is_not_renewed(ca: Authority
     assert decided(ca, alice.asks(21, unrecorded), 21).result == "unknown"
 
 
-@pytest.mark.extended
 def test_no_byte_of_a_request_can_be_changed(ca: Authority) -> None:
     request = Holder(ca, "alice").asks(21)
     changed = [

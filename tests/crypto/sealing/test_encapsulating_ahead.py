@@ -20,6 +20,8 @@ from support.hookless_fork import each_fork, in_child
 from support.security import hpke
 from support.security.sealing import NOW_MS, Party, open_batch
 
+pytestmark = pytest.mark.extended
+
 HYBRID = Suite.MLKEM768_X25519
 PRIVATE = keys.generate(HYBRID)
 
@@ -72,7 +74,6 @@ def test_an_encapsulation_serves_one_batch_within_its_lifetime(
         assert len({each[half] for each in wraps}) == len(wraps)
 
 
-@pytest.mark.extended
 @pytest.mark.forks
 @each_fork
 def test_a_forked_child_uses_no_encapsulation_of_its_parent(alice: Party, carol: Party, fork):

@@ -90,7 +90,7 @@ def another(alice: Party, bob: Party, carol: Party) -> bytes:
 
 
 # A flipped bit may make a serial number negative, which the library warns of before it refuses.
-@pytest.mark.extended
+@pytest.mark.long
 @pytest.mark.filterwarnings("ignore:Parsed a serial number")
 def test_no_flipped_bit_is_accepted_or_stops_a_receiver(
     genuine: bytes, bob: Party, verifier: ChainVerifier

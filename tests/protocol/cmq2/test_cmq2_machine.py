@@ -57,6 +57,7 @@ def conversations(draw: st.DrawFn) -> list[Frame]:
     return frames
 
 
+@pytest.mark.extended
 @given(conversations(), st.lists(st.integers(1, 70_000), min_size=1, max_size=20))
 def test_however_the_stream_is_cut_the_frames_are_the_same(
     frames: list[Frame], cuts: list[int]

@@ -194,6 +194,7 @@ def test_every_command_is_classified() -> None:
     assert {text for text in others if not text.startswith(NOT_MEASURED)} == set()
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("kind", "slack"), [(LineCounts, 100), (ByteCounts, 8000)])
 async def test_a_command_about_one_entry_does_not_grow(
     tmp_path: Path, kind: type[LineCounts | ByteCounts], slack: int
@@ -210,6 +211,7 @@ async def test_a_command_about_one_entry_does_not_grow(
     assert grown(small, large, slack=slack) == {}
 
 
+@pytest.mark.extended
 async def test_the_other_commands_grow_in_proportion(tmp_path: Path) -> None:
     small, large = LineCounts(), LineCounts()
     for size, counts in ((150, small), (600, large)):

@@ -113,6 +113,7 @@ async def test_an_unfinished_line_times_out_and_blocks_no_other_client(
         writer.close()
 
 
+@pytest.mark.extended
 @pytest.mark.usefixtures("virtual_time")
 async def test_a_client_that_does_not_read_is_disconnected(tmp_path: Path) -> None:
     class Wordy(RecordingProxy):

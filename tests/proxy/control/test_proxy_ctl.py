@@ -51,6 +51,7 @@ async def _run(program: str, *words: str) -> tuple[int | None, str, str]:
     return process.returncode, out.decode(), err.decode()
 
 
+@pytest.mark.extended
 async def test_ctl_sends_its_arguments_and_prints_the_answer(
     proxy: RecordingProxy, tmp_path: Path
 ) -> None:
@@ -97,6 +98,7 @@ async def test_each_kind_of_failure_has_its_own_exit_status(
     assert (status, out.startswith("Usage: ")) == (0, True)
 
 
+@pytest.mark.extended
 async def test_ctl_behaves_like_amqpprox_ctl_under_that_name(
     proxy: RecordingProxy, tmp_path: Path
 ) -> None:

@@ -25,6 +25,7 @@ from support.suite.soak import soak_only
 from support.waiting import scaled, until_async
 
 
+@pytest.mark.extended
 async def test_two_workers_serve_under_one_control(proxy_pool: Proxies) -> None:
     async with Broker() as broker:
         with proxy_pool.borrow(workers=2) as proxy:
@@ -194,6 +195,7 @@ class Successor:
         await self.process.communicate()
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("workers", [1, soak_only(3)])
 async def test_a_restart_drops_nothing(workers: int) -> None:
     async with Broker() as broker:
@@ -360,6 +362,7 @@ async def test_a_worker_survives_running_out_of_descriptors() -> None:
             assert alive(worker)
 
 
+@pytest.mark.extended
 async def test_a_control_client_that_stalls_holds_nobody_up(proxy_pool: Proxies) -> None:
     with proxy_pool.borrow() as proxy:
         stalled = [await asyncio.open_unix_connection(str(proxy.socket)) for _ in range(20)]

@@ -28,6 +28,7 @@ def reload(proxy: Proxy, way: str) -> None:
         proxy("CONFIG", "RELOAD")
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("way", ["SIGHUP", "command"])
 def test_a_reload_keeps_the_flags_and_logs_what_it_closes(tmp_path: Path, way: str) -> None:
     file, metrics, simple = tmp_path / "proxy.toml", free_port(), free_port()

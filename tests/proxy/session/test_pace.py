@@ -33,6 +33,7 @@ def test_a_client_within_its_rate_never_waits() -> None:
     assert [pace.delay_after(500, now * 0.5) for now in range(1, 100)] == [0.0] * 99
 
 
+@pytest.mark.extended
 def test_a_sender_over_its_rate_waits_in_proportion_to_the_excess() -> None:
     pace = TokenBucket(1000, 0.0)
     assert pace.delay_after(1000, 0.0) == 0.0

@@ -303,6 +303,7 @@ async def test_a_slow_reader_costs_one_buffer(slow: str) -> None:
         assert sum(each.waited for each in session.counts()) >= waited
 
 
+@pytest.mark.extended
 async def test_many_slow_readers_get_less_each(monkeypatch: pytest.MonkeyPatch) -> None:
     """Once a worker's buffer budget is used up, each session buffers one small read at most."""
     monkeypatch.setattr("ciphermq.proxy.session.endpoint.PROXY_UNSENT_TOTAL", 0)

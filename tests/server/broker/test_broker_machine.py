@@ -29,7 +29,7 @@ from ciphermq.server.broker.queues import Unacked
 from ciphermq.server.broker.records import RecordKind, decode_copy
 from support.queues.broker_rig import Connection, Rig, batch_id, number
 
-pytestmark = [pytest.mark.slow, pytest.mark.extended]
+pytestmark = [pytest.mark.long, pytest.mark.slow]
 
 SPECS = {
     "plain": QueueSpec("plain", owner="ann", max_tries=2, ttl_ms=5000),

@@ -51,6 +51,7 @@ def test_a_waiting_batch_takes_less_than_half_a_kilobyte(count: int) -> None:
     assert max(measure(n, count) for n in (2700, 2750)) < 450
 
 
+@pytest.mark.long
 def test_nothing_is_left_when_all_is_acked() -> None:
     """No cycle keeps an entry alive: they are not for the garbage collector to find."""
     rig = Rig()

@@ -39,6 +39,8 @@ from support.sql.postgres import (
     required_binaries,
 )
 
+pytestmark = pytest.mark.extended
+
 __all__ = ["database", "open_catalog", "server", "short_intervals"]
 
 

@@ -87,6 +87,7 @@ async def test_a_host_that_hangs_does_not_hide_the_next(
 # --- failover -------------------------------------------------------------------------------------
 
 
+@pytest.mark.long
 async def test_the_catalog_works_after_a_failover_that_loses_the_last_commits(
     server: Postgres, link: DatabaseLink, start: Start
 ) -> None:

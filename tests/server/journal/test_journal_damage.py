@@ -26,7 +26,7 @@ from server.helpers.journal_harness import DIRECTORY, Log, Owner, found_on, open
 from support.queues.journal_faults import SimDisk
 
 
-@pytest.mark.extended
+@pytest.mark.long
 def test_any_flipped_byte_is_noticed_or_harmless() -> None:
     """No flipped byte changes what is replayed or read without being reported."""
     log = Log()

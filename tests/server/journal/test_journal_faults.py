@@ -30,6 +30,7 @@ def fail_at(call: int, error: int) -> Callable[[str, int], OSError | None]:
 # --- any call fails ----------------------------------------------------------------------------
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("workload", [plain, half])
 def test_any_failing_call_stops_the_journal_and_loses_nothing(
     workload: Callable[[Run], None],

@@ -5,6 +5,7 @@ from __future__ import annotations
 import random
 from zlib import crc32
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -21,6 +22,8 @@ from ciphermq.server.journal.format import (
 from ciphermq.server.journal.segments import list_segments, segment_path
 from server.helpers.journal_harness import DIRECTORY, Owner, found_on
 from support.queues.journal_faults import SimDisk
+
+pytestmark = pytest.mark.extended
 
 
 def forged_groups(header: SegmentHeader, sequence: int) -> bytes:

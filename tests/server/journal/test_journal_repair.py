@@ -142,6 +142,7 @@ def test_a_log_with_nothing_good_becomes_an_empty_one() -> None:
     assert owner.failure is None
 
 
+@pytest.mark.extended
 def test_any_damage_can_be_repaired() -> None:
     """Random holes anywhere: what is salvaged was written, in order, and the log is good again."""
     log = Log()
@@ -167,7 +168,7 @@ def test_any_damage_can_be_repaired() -> None:
         assert not verify(DIRECTORY, files=disk).problems if found else True
 
 
-@pytest.mark.extended
+@pytest.mark.long
 def test_a_crash_at_any_call_of_a_repair_is_made_good_by_the_next() -> None:
     log = Log()
     log.content(1)[BLOCK_SIZE + 200] ^= 1

@@ -18,6 +18,8 @@ from ciphermq.server.settings.access_rules import ACTIONS
 from support.queues.server_rig import batch
 from support.waiting import TIMEOUT
 
+pytestmark = pytest.mark.extended
+
 
 def rule(actions="consume", objects="queue:jobs", **more):
     return AccessRule(clients=("bob",), actions=(actions,), objects=(objects,), **more)

@@ -18,6 +18,8 @@ from ciphermq.protocol.ids import new_batch_id
 from ciphermq.server.access.policy import Action
 from support.queues.server_rig import Refuses, Rig, batch, now_ms
 
+pytestmark = pytest.mark.extended
+
 CONNECTION_ONLY = {
     FrameType.HELLO,
     FrameType.OK,

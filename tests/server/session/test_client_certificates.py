@@ -22,6 +22,8 @@ from ciphermq.server.settings.values import Address
 from support.queues.deployment import Deployment, make_deployment, now_ms
 from support.queues.server_rig import Rig, http_client
 
+pytestmark = pytest.mark.extended
+
 ANYWHERE = {"address": Address("127.0.0.1", 0)}
 
 

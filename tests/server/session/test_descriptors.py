@@ -25,6 +25,7 @@ def with_open_files(soft: int, hard: int) -> Place:
     return Place(enter=("prlimit", f"--nofile={soft}:{hard}"))
 
 
+@pytest.mark.long
 @pytest.mark.skipif(sys.platform != "linux", reason="prlimit is Linux's")
 def test_the_journal_goes_on_when_connections_use_up_the_descriptors(tmp_path: Path) -> None:
     deployment = make_deployment(tmp_path, ["alice"], port=free_port())

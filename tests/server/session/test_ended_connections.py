@@ -22,10 +22,16 @@ from ciphermq.transport.message_connection import ignore
 from support.queues.server_rig import batch
 from support.waiting import scaled, until_async
 
-pytestmark = pytest.mark.parametrize(
-    "zmq",
-    [pytest.param(False, id="tcp"), pytest.param(True, id="zmq", marks=pytest.mark.needs("zmq"))],
-)
+pytestmark = [
+    pytest.mark.extended,
+    pytest.mark.parametrize(
+        "zmq",
+        [
+            pytest.param(False, id="tcp"),
+            pytest.param(True, id="zmq", marks=pytest.mark.needs("zmq")),
+        ],
+    ),
+]
 
 SIZE = limits.MIB
 

@@ -22,6 +22,8 @@ from ciphermq.protocol.cmq2.frames import (
 from ciphermq.server.settings import AccessRule, AccessSection
 from support.queues.server_rig import Client, Rig, batch
 
+pytestmark = pytest.mark.extended
+
 Start = Callable[..., Any]
 STRICT = {"foreign_dead_letters": "refuse"}
 TO_REFUNDS = {"name": "stats", "dead_letter_exchange": "", "dead_letter_key": "refunds"}

@@ -21,6 +21,8 @@ from ciphermq.server.settings.access_rules import AccessRule
 from support.queues.server_rig import Client, Rig
 from support.work import LineCounts
 
+pytestmark = pytest.mark.extended
+
 PAGE = 4
 
 

@@ -59,7 +59,7 @@ async def test_1x_requests_are_refused_and_the_connection_stays(start: Callable[
     assert await alice.ask(Ping) is None
 
 
-@pytest.mark.extended
+@pytest.mark.long
 def test_importing_the_server_imports_no_extension() -> None:
     code = "import sys, ciphermq.server.server, ciphermq.transport.dialler; print(*sys.modules)"
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)

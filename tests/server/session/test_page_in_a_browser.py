@@ -68,6 +68,7 @@ def address(broker: Broker, host: str = "127.0.0.1") -> str:
     return f"http://{host}:{broker.settings.http.address.port}/"
 
 
+@pytest.mark.long
 def test_the_page_updates_in_place_and_untrusted_names_stay_text(
     window: Browser, broker: Broker
 ) -> None:
@@ -91,6 +92,7 @@ def test_the_page_updates_in_place_and_untrusted_names_stay_text(
     assert window.run(hosts) == [address(broker)[7:-1]]
 
 
+@pytest.mark.long
 def test_an_administrator_puts_dead_letters_back(
     window: Browser,
     deployment: Deployment,
@@ -130,6 +132,7 @@ def log_in(window: Browser, broker: Broker) -> None:
     window.until("document.querySelector('#client').textContent == 'admin'")
 
 
+@pytest.mark.long
 def test_an_administrator_purges_a_queue_whatever_its_name(window: Browser, broker: Broker) -> None:
     name = "pay $& $` $' {} ?a=b#c"
     declare(broker, name)
@@ -161,6 +164,7 @@ def test_an_administrator_purges_a_queue_whatever_its_name(window: Browser, brok
 FIRST_CELLS = "[...document.querySelectorAll('#tables td:first-child')].map(td => td.textContent)"
 
 
+@pytest.mark.long
 def test_tables_are_sorted_and_paged(window: Browser, broker: Broker) -> None:
     names = [f"paged-{number:02}" for number in range(53)]
     for name in names:
@@ -238,6 +242,7 @@ def test_a_chart_has_axes_fills_its_width_and_tells_values(window: Browser, brok
     assert window.complaints() == []
 
 
+@pytest.mark.long
 def test_the_page_fits_a_phone_has_two_themes_and_needs_no_mouse(
     window: Browser, broker: Broker
 ) -> None:
@@ -283,6 +288,7 @@ def reject_orders(client: ciphermq.sync.Client, queue: str, reasons: list[str | 
             message.reject(reason) if reason else message.ack()
 
 
+@pytest.mark.long
 def test_dead_letters_have_the_ids_and_reasons_of_the_command(
     window: Browser,
     deployment: Deployment,
@@ -342,6 +348,7 @@ def test_a_partial_redrive_gives_its_reason(
     in_broker(broker, broker.engine.purge("dead.alice/small"))
 
 
+@pytest.mark.long
 def test_pause_keeps_the_focus_and_its_banner_ends_with_its_truth(
     window: Browser, deployment: Deployment, broker: Broker
 ) -> None:
@@ -364,6 +371,7 @@ def test_pause_keeps_the_focus_and_its_banner_ends_with_its_truth(
     assert window.run("document.querySelector('#said').hidden")
 
 
+@pytest.mark.long
 def test_banners_follow_refusals_an_outage_and_a_restart(window: Browser, tmp_path: Path) -> None:
     deployment = make_deployment(tmp_path, ["alice"])
     http = {"address": Address("127.0.0.1", free_port())}
@@ -385,6 +393,7 @@ def test_banners_follow_refusals_an_outage_and_a_restart(window: Browser, tmp_pa
         window.open("about:blank")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("typed", ["INVOICES-eu", "  Invoices-EU "])
 def test_the_search_ignores_case_and_outer_spaces(
     window: Browser, broker: Broker, typed: str
@@ -401,6 +410,7 @@ def test_the_search_ignores_case_and_outer_spaces(
     assert [row[0] for row in found["view"]["tables"][0]["rows"]] == ["Invoices-EU"]
 
 
+@pytest.mark.long
 def test_back_and_forward_restore_the_scroll_position(window: Browser, broker: Broker) -> None:
     for number in range(45):
         declare(broker, f"scrolled-{number:02}")
@@ -421,6 +431,7 @@ def test_back_and_forward_restore_the_scroll_position(window: Browser, broker: B
         assert window.run("scrollY") == positions[title]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("place", ["queue?name=deleted", "exchange?name=deleted", "no-such-view"])
 def test_the_address_of_a_missing_object_has_the_navigation(
     window: Browser, broker: Broker, place: str
@@ -432,6 +443,7 @@ def test_the_address_of_a_missing_object_has_the_navigation(
     window.until("document.querySelector('h1').textContent == 'Queues'")
 
 
+@pytest.mark.long
 def test_no_column_is_cut_off_at_any_width(window: Browser, broker: Broker) -> None:
     declare(broker, "widths")
     in_broker(broker, publish(broker, "widths", 3))

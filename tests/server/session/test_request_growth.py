@@ -20,6 +20,8 @@ from ciphermq.server.settings.access_rules import AccessRule
 from support.queues.server_rig import Client, Rig, batch, now_ms
 from support.work import LineCounts, grown
 
+pytestmark = pytest.mark.long
+
 PAGE = 10
 DAY_MS = 86_400_000
 NOT_REQUESTS = {FrameType.OK, FrameType.PING, FrameType.CREDIT, FrameType.MARK_WAITING}

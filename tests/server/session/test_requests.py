@@ -35,6 +35,8 @@ from ciphermq.protocol.cmq2.frames import (
 from ciphermq.protocol.ids import new_batch_id
 from support.queues.server_rig import Rig, batch, now_ms
 
+pytestmark = pytest.mark.extended
+
 
 async def names(client, what: str, **members) -> list[str]:
     return [row["name"] for row in await client.ask(List, what=what, **members)]

@@ -18,6 +18,8 @@ from ciphermq.transport.options import LinkOptions
 from support.queues.server_rig import Rig, batch
 from support.waiting import TIMEOUT
 
+pytestmark = pytest.mark.extended
+
 
 class SlowDisk:
     """As much of an engine as `Backpressure` sees."""
@@ -90,7 +92,6 @@ async def test_too_many_requests_at_once_are_answered_all(
     assert await asyncio.gather(*asked) == [[]] * 200
 
 
-@pytest.mark.extended
 async def test_a_slow_reader_is_given_no_more_than_the_connection_holds(rig: Rig) -> None:
     alice, bob = await rig.client("alice"), await rig.registered("bob")
     for _ in range(40):
@@ -115,7 +116,6 @@ def is_held_back(session: Session) -> bool:
     return not (reads or connection.writable or session.idle)
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("at_once", [20, 300])
 async def test_backpressure_on_a_client_that_reads_no_answers(start, at_once: int) -> None:
     options = LinkOptions(linger=0.3, write_high_water=100_000, max_unsent=500_000)

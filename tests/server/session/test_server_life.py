@@ -40,6 +40,8 @@ from support.queues.deployment import Deployment
 from support.queues.server_rig import Rig, batch, now_ms
 from support.waiting import TIMEOUT, scaled
 
+pytestmark = pytest.mark.extended
+
 
 async def test_a_port_in_use_stops_the_start(rig: Rig, tmp_path) -> None:
     storage = rig.broker.settings.storage.model_copy(update={"directory": tmp_path / "other"})
@@ -93,7 +95,6 @@ async def test_stopping_settles_what_is_in_flight(start: Callable) -> None:
         assert "stopping" in str(error)
 
 
-@pytest.mark.extended
 async def test_stopping_does_not_wait_for_ever(start: Callable) -> None:
     rig = await start(server={"drain_seconds": 0.1})
     alice, bob = await rig.client("alice"), await rig.registered("bob")
@@ -190,7 +191,6 @@ async def test_a_batch_whose_sync_failed_is_not_returned(running: Running) -> No
     assert not alice.returned
 
 
-@pytest.mark.extended
 async def test_a_full_disk_refuses_publishes_and_still_delivers(running: Running) -> None:
     alice, bob = await running.rig.client("alice"), await running.rig.registered("bob")
     running.disk.full = True

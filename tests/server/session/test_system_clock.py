@@ -23,7 +23,7 @@ HOUR = 3600
 MONTH = 30 * 24 * HOUR
 
 
-@pytest.mark.extended
+@pytest.mark.long
 @needs_faketime
 async def test_the_broker_follows_its_clock_and_asks_clients(tmp_path: Path) -> None:
     deployment, port = make_deployment(tmp_path), free_port()

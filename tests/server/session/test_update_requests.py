@@ -12,6 +12,8 @@ from ciphermq.protocol.cmq2.frames import Declare, List, Update
 from ciphermq.server.settings import AccessRule
 from support.queues.server_rig import Rig, batch
 
+pytestmark = pytest.mark.extended
+
 
 async def test_an_inbox_gets_a_limit_and_loses_it(rig: Rig) -> None:
     alice, bob = await rig.client("alice"), await rig.registered("bob")

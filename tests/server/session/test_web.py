@@ -20,6 +20,8 @@ from ciphermq.server.settings.values import Address
 from support.queues.broker import Broker
 from support.queues.server_rig import Rig, batch, http_client
 
+pytestmark = pytest.mark.extended
+
 ANYWHERE = {"address": Address("127.0.0.1", 0)}
 
 

@@ -105,6 +105,7 @@ def test_a_slow_handler_asks_for_no_followers(monkeypatch):
 # --- how a series ends --------------------------------------------------------------------------
 
 
+@pytest.mark.long
 def test_two_busy_keys_mostly_travel_as_followers(file, broker, shop):
     calls = run_billing(broker, file, batch=4)
     with shop.transaction() as db:
@@ -255,6 +256,7 @@ def test_a_delayed_or_large_message_is_no_follower(file, broker, shop, monkeypat
     assert effects(file) == list(range(6))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("limit", [{"max_messages": 3}, {"max_bytes": 12_000}])
 @pytest.mark.parametrize("since", ["before the start", "after the start", "after followers"])
 def test_a_busy_key_passes_a_paused_message_in_a_small_queue(
@@ -411,6 +413,7 @@ def test_a_withheld_head_brings_back_no_follower_that_was_rejected_since(
     assert calls == [0, 2, 1]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(2))
 def test_replayed_withheld_and_reordered_batches_change_no_effect(file, broker, monkeypatch, seed):
     choose, count = random.Random(seed), 300
@@ -475,6 +478,7 @@ def worker(broker, file, name, release=None):
     return started(broker, directory, module, "app")
 
 
+@pytest.mark.long
 def test_a_worker_of_the_previous_release_handles_each_follower_once(
     file, broker, shop, monkeypatch, previous_release
 ):
@@ -488,6 +492,7 @@ def test_a_worker_of_the_previous_release_handles_each_follower_once(
     assert effects(file) == list(range(20, 40))
 
 
+@pytest.mark.long
 def test_the_previous_release_takes_over_after_a_crash_in_a_series(file, broker, previous_release):
     service = Service("billing", database=file, identity=broker.identity("billing"))
     with worker(broker, file, "crashing") as crashing:

@@ -37,7 +37,7 @@ def test_a_statement_that_changes_rows_is_recognised(sql, writes):
     assert writes_rows(sql) == writes
 
 
-@pytest.mark.extended
+@pytest.mark.long
 @pytest.mark.parametrize(
     "name", [each for each in STACKS if "sqlite" not in each and "pgbouncer" not in each]
 )

@@ -174,7 +174,7 @@ def failing_service(calls, is_failing, **options):
     return service
 
 
-@pytest.mark.extended
+@pytest.mark.long
 @pytest.mark.parametrize("transaction", [True, False])
 def test_a_reminder_whose_first_call_never_finishes_runs_again_and_is_counted(
     transaction, database, broker
@@ -203,7 +203,7 @@ def test_a_reminder_whose_first_call_never_finishes_runs_again_and_is_counted(
     assert database.rows("SELECT * FROM ciphermq_service_attempts") == []
 
 
-@pytest.mark.extended
+@pytest.mark.long
 @pytest.mark.parametrize("transaction", [True, False])
 def test_only_a_message_from_before_a_restart_is_spared_the_backoff_of_its_first_recorded_call(
     transaction, database, broker, shop, monkeypatch
@@ -246,13 +246,14 @@ def test_only_a_message_from_before_a_restart_is_spared_the_backoff_of_its_first
     assert calls == [1, 1, 2, 2]
 
 
+@pytest.mark.extended
 def test_the_log_says_when_a_failed_message_is_retried(file, broker, shop, caplog):
     broker.run(failing_service([], lambda order: True), database=file)
     place(shop, 1)
     until(lambda: f"failures=1 retry_in_seconds={HOUR}" in caplog.text)
 
 
-@pytest.mark.extended
+@pytest.mark.long
 @pytest.mark.parametrize(
     "options", [{}, {"key": lambda order: order.id}, {"batch": 8}], ids=["plain", "key", "batch"]
 )
@@ -318,6 +319,7 @@ def test_more_paused_messages_than_the_prefetch_do_not_hold_up_others(
     assert calls == ([1, 0] if key else [1, 2, 3, 4, 5, 6, 0])
 
 
+@pytest.mark.extended
 def test_the_senders_key_waits_for_the_pause_and_attempts_are_the_queues(file, broker, shop):
     calls, asked = [], []
 

@@ -103,6 +103,7 @@ def rig(request, file):
     return Rig(Stack(request.param), where, *map(request.getfixturevalue, ("broker", "shop")))
 
 
+@pytest.mark.long
 @on(*SHARING)
 async def test_waiting_messages_commit_together_with_their_sends(rig):
     variable, visible = ContextVar("of_one_call", default=None), []
@@ -142,6 +143,7 @@ async def test_only_the_message_at_fault_uses_attempts(rig, key):
     assert rig.calls[:5] == [0, 1, 0, 1, 2]
 
 
+@pytest.mark.long
 @on(*MAIN)
 async def test_each_key_keeps_its_order_through_failures_and_early_ends(rig):
     choices = random.Random(1)
@@ -191,6 +193,7 @@ async def test_a_hung_call_costs_the_others_nothing(rig, key):
     assert rig.calls.count(0) >= 2
 
 
+@pytest.mark.long
 @on("url", "url async", "session psycopg")
 async def test_a_failed_commit_is_blamed_on_its_message(rig):
     rig.execute("CREATE TABLE once (n int UNIQUE DEFERRABLE INITIALLY DEFERRED)")
@@ -212,6 +215,7 @@ SEEN = (
 )
 
 
+@pytest.mark.long
 @on(*(each for each in SHARING if "sqlite" not in each))
 async def test_one_calls_settings_dont_reach_the_next(rig):
     rig.execute(SETTERS)
@@ -234,6 +238,7 @@ async def test_one_calls_settings_dont_reach_the_next(rig):
     assert max(rig.transactions) == 8
 
 
+@pytest.mark.long
 @on("engine psycopg")
 async def test_a_triggers_setting_is_restored_to_that_of_the_pools_hook(rig):
     rig.execute("""
@@ -257,6 +262,7 @@ async def test_a_triggers_setting_is_restored_to_that_of_the_pools_hook(rig):
     assert max(rig.transactions) > 1
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("rig", "cause"),
     [
@@ -288,6 +294,7 @@ async def test_calls_that_never_share_log_why_once(rig, cause, caplog, monkeypat
     assert [cause in each for each in warnings] == [True] * bool(cause)
 
 
+@pytest.mark.long
 @on("engine psycopg2")
 async def test_psycopg2s_hidden_settings_dont_reach_the_next_call(rig, caplog):
     async def act(n, db, message):
@@ -298,6 +305,7 @@ async def test_psycopg2s_hidden_settings_dont_reach_the_next_call(rig, caplog):
     assert "use psycopg 3" in caplog.text
 
 
+@pytest.mark.long
 @on("engine psycopg")
 async def test_a_temporary_table_of_the_pools_is_emptied_after_each_call(rig):
     def prepare(engine):
@@ -313,6 +321,7 @@ async def test_a_temporary_table_of_the_pools_is_emptied_after_each_call(rig):
     assert rig.rows("SELECT seen FROM effects") == ["0"] * 3
 
 
+@pytest.mark.long
 @on("url")
 async def test_a_timeout_that_the_sharing_causes_happens_once(rig, caplog):
     async def act(n, db, message):
@@ -324,6 +333,7 @@ async def test_a_timeout_that_the_sharing_causes_happens_once(rig, caplog):
     assert caplog.text.count("a timeout pauses") == 1
 
 
+@pytest.mark.long
 @on("url async")
 async def test_a_transaction_whose_first_call_times_out_leads_to_no_larger_one(rig, monkeypatch):
     monkeypatch.setattr(
@@ -339,6 +349,7 @@ async def test_a_transaction_whose_first_call_times_out_leads_to_no_larger_one(r
     assert next(each for each in rig.transactions if each > 1) == 2
 
 
+@pytest.mark.long
 @on("django", "session psycopg", "session asyncpg async")
 async def test_a_hook_finds_the_state_of_its_own_call(rig):
     variable, local, hooks = ContextVar("tenant"), threading.local(), []
@@ -359,6 +370,7 @@ async def test_a_hook_finds_the_state_of_its_own_call(rig):
     assert (hooks, rig.transactions[0]) == ([(2, 2), (3, 3)], 3)
 
 
+@pytest.mark.long
 @on("url")
 async def test_a_deferred_trigger_sees_the_settings_of_its_own_call(rig):
     rig.execute("""
@@ -376,6 +388,7 @@ async def test_a_deferred_trigger_sees_the_settings_of_its_own_call(rig):
     assert rig.rows("SELECT seen FROM effects ORDER BY n") == list("0123")
 
 
+@pytest.mark.long
 @on(*MAIN)
 async def test_a_call_cannot_roll_back_to_an_earlier_calls_savepoint(rig):
     async def act(n, db, message):
@@ -385,6 +398,7 @@ async def test_a_call_cannot_roll_back_to_an_earlier_calls_savepoint(rig):
     assert rig.effects == [0, 1]
 
 
+@pytest.mark.long
 @on("url")
 async def test_a_deadlock_between_shared_transactions_uses_no_attempt(rig):
     both = threading.Barrier(2)
@@ -399,6 +413,7 @@ async def test_a_deadlock_between_shared_transactions_uses_no_attempt(rig):
     assert (sorted(rig.effects), sorted(rig.transactions)) == ([0, 1, 2, 3], [1, 1, 2])
 
 
+@pytest.mark.long
 @on("django", "session psycopg", "session asyncpg async")
 async def test_each_calls_hooks_follow_the_commit_once(rig):
     hooks = []
@@ -419,6 +434,7 @@ async def test_each_calls_hooks_follow_the_commit_once(rig):
     assert hooks == [(n, True) for n in (0, 1, 2, 3, 5)]
 
 
+@pytest.mark.long
 @on("url", "url async")
 async def test_a_duplicate_in_a_shared_transaction_gets_no_call(rig):
     async def act(n, db, message):
@@ -453,6 +469,7 @@ async def test_only_a_committed_call_replies(where, broker):
         assert [each.text for each in await asked] == [f"{n} {calls[n]}" for n in range(6)]
 
 
+@pytest.mark.long
 def test_a_stop_commits_the_calls_so_far_and_starts_no_more(where, broker, shop):
     service, calls = billing_service(), []
 
@@ -486,6 +503,7 @@ def handle(order: dict, db):
 """
 
 
+@pytest.mark.long
 def test_after_a_crash_only_its_message_is_rejected(broker, shop, tmp_path):
     broker.connect_sync("billing").update_queue("billing", max_tries=1)
     ids = place(shop, *range(5))

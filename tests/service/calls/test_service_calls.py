@@ -57,6 +57,7 @@ def failing(sqlstate: str) -> str:
 # --- replies --------------------------------------------------------------------------------------
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("is_async", [False, True])
 def test_a_reply_leaves_only_with_an_outcome_that_stands(is_async, database, broker):
     database.execute("CREATE TABLE seats (seat int UNIQUE DEFERRABLE INITIALLY DEFERRED)")
@@ -109,6 +110,7 @@ def test_an_async_handler_may_await_its_reply_and_a_later_task_may_reply(databas
     assert replies == ["text", '{"id":2}']
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("way", ["plain", "awaited", "as a task"])
 def test_a_held_reply_arrives_with_the_id_that_its_handler_got(way, database, broker):
     service = billing_service()
@@ -155,6 +157,7 @@ def test_a_wrong_reply_is_refused_inside_the_transaction(file, broker, shop):
 # --- conflicts and lost answers -------------------------------------------------------------------
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("is_async", "key", "sqlstate"),
     [(False, None, "40001"), (True, None, "40P01"), (False, lambda order: 1, "40P01")],
@@ -179,6 +182,7 @@ def test_conflicts_use_no_attempts_within_their_own_bound(
     assert (calls, count_of(service, FAILED), invoices(service)) == ({1: 5, 2: 4 + 3}, 3, [1])
 
 
+@pytest.mark.long
 def test_a_hot_row_under_repeatable_read_makes_no_dead_letter(database, broker, shop):
     broker.connect_sync("billing").update_queue("billing", max_tries=1)
     database.execute("CREATE TABLE account AS SELECT 0 AS cents")
@@ -272,6 +276,7 @@ def test_only_a_pause_for_the_database_makes_a_service_unready(
 # --- spans ----------------------------------------------------------------------------------------
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("is_async", [False, True])
 def test_each_call_is_a_span_without_the_messages_content(
     is_async, database, broker, shop, monkeypatch
@@ -316,6 +321,7 @@ def test_each_call_is_a_span_without_the_messages_content(
 # --- the queue's limit ----------------------------------------------------------------------------
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("key", [None, lambda order: 1], ids=["unkeyed", "keyed"])
 def test_a_changed_max_tries_reaches_a_running_service(key, where, broker, shop):
     service, calls, client = billing_service(), Counter(), broker.connect_sync("billing")
@@ -354,6 +360,7 @@ def test_a_changed_max_tries_reaches_a_keyed_receiver(broker):
     assert len(calls) == 5
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("is_async", [False, True])
 @pytest.mark.usefixtures("full_groups")
 def test_calls_that_share_a_transaction_keep_their_own_traces(

@@ -17,6 +17,7 @@ from support.waiting import until
 pytestmark = pytest.mark.extended
 
 
+@pytest.mark.long
 def test_a_redrive_survives_a_copy_that_waits_for_its_key(file, broker, monkeypatch):
     service, repaired = billing_service(), threading.Event()
     admin = broker.connect_sync("admin")
@@ -54,6 +55,7 @@ def test_a_redrive_survives_a_copy_that_waits_for_its_key(file, broker, monkeypa
     until(lambda: invoices(service) == [1, 2])
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("key", [None, lambda order: "one key"], ids=["unkeyed", "keyed"])
 @pytest.mark.parametrize("kept", [0, -1], ids=["first", "last"])
 def test_any_one_dead_letter_can_be_redriven(key, kept, where, file, broker):
@@ -87,6 +89,7 @@ def test_any_one_dead_letter_can_be_redriven(key, kept, where, file, broker):
     assert invoices(service) == [1]
 
 
+@pytest.mark.long
 def test_old_rows_are_deleted_without_a_restart_or_a_rejection(where, broker, shop):
     """A failing message that expires, or is purged, leaves its row behind."""
     service, calls = billing_service(), []

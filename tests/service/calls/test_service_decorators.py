@@ -173,6 +173,7 @@ def passing_with_run(function):
     return wrapper
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("decorator", [passing, passing_with_run])
 @pytest.mark.parametrize("options", [{}, {"key": lambda order: 0}], ids=["any order", "key"])
 def test_a_wrapper_that_returns_the_coroutine_is_async(decorator, options, database, broker, shop):
@@ -196,6 +197,7 @@ def test_a_wrapper_that_returns_the_coroutine_is_async(decorator, options, datab
     assert (got if options else sorted(got)) == list(range(6))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("decorator", [blocking, waiting])
 @pytest.mark.parametrize("kind", ["sqlite", "postgresql"])
 def test_a_wrapper_that_runs_the_coroutine_is_plain(decorator, kind, file, database, broker, shop):

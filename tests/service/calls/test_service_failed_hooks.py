@@ -12,6 +12,8 @@ from ciphermq import Service
 from service.helpers.handler_stacks import Stack
 from support.waiting import until
 
+pytestmark = pytest.mark.extended
+
 LOGGED = "a hook that follows its commit has failed"
 
 

@@ -14,7 +14,7 @@ from support.queues.arrivals import arrival
 from support.queues.services import Order, bill, billing_service, dead_letters, invoices, place
 from support.waiting import until
 
-pytestmark = pytest.mark.extended
+pytestmark = pytest.mark.long
 
 EARLIER = {"duplicate": (1, 0), "reused": (2, 0), "reused at another index": (2, 1)}
 """The size of the batch that has had the id, and its done message."""

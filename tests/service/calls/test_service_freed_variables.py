@@ -14,6 +14,8 @@ from service.helpers.handler_stacks import Stack
 from support.queues.call_endings import CALL_TIMEOUT, ENDINGS, Calls, without_collection
 from support.waiting import TIMEOUT
 
+pytestmark = pytest.mark.long
+
 OPTIONS = {"transaction": {}, "batch": {"batch": 8}, "claim": {"transaction": False}}
 
 
@@ -44,7 +46,6 @@ async def test_a_calls_variables_are_freed_however_it_ends(
     await check_each_ending(name, mode, function, request, file, monkeypatch)
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize(
     ("name", "mode", "function"),
     [

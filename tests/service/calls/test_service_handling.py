@@ -26,7 +26,10 @@ from support.queues.services import (
 )
 from support.waiting import TIMEOUT, until
 
+pytestmark = pytest.mark.extended
 
+
+@pytest.mark.long
 @pytest.mark.parametrize("batch", [1, 4])
 def test_a_rejection_counts_its_sends_and_refuses_later_ones(where, broker, shop, caplog, batch):
     service, refused = billing_service(), set()

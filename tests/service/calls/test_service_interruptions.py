@@ -13,7 +13,7 @@ import pytest
 from support.queues.services import Order, billing_service, dead_letters, place
 from support.waiting import until
 
-pytestmark = pytest.mark.extended
+pytestmark = pytest.mark.long
 
 MODULE = """
 import os, time

@@ -14,7 +14,7 @@ from ciphermq.errors import UsageError
 from support.queues.services import Order, bill, billing_service, dead_letters, invoices, place
 from support.waiting import until
 
-pytestmark = pytest.mark.extended
+pytestmark = pytest.mark.long
 
 SLOW_REJECTIONS = """
 CREATE FUNCTION stall() RETURNS trigger LANGUAGE plpgsql

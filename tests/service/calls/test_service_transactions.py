@@ -219,6 +219,7 @@ CELLS = [
 
 
 # SQLAlchemy and psycopg warn of some of the mistakes that these handlers make.
+@pytest.mark.long
 @pytest.mark.filterwarnings("ignore::sqlalchemy.exc.SAWarning")
 @pytest.mark.usefixtures("full_groups")
 @pytest.mark.parametrize(("stack", "batch"), CELLS, indirect=["stack"])

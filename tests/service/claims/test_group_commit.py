@@ -25,6 +25,8 @@ from ciphermq.service.postgres import claims as postgres_claims
 from support.sql.postgres import pgbouncer
 from support.waiting import TIMEOUT, until
 
+pytestmark = pytest.mark.extended
+
 CALLS = 6
 in_postgres = pytest.mark.parametrize("where", ["postgres"], indirect=True)
 
@@ -202,7 +204,6 @@ def test_the_plans_are_made_once_and_use_indexes_although_the_tables_were_empty(
     assert plans == [(2, 0)]
 
 
-@pytest.mark.extended
 def test_no_statement_stays_prepared_behind_a_pooler(database, broker, calls):
     with pgbouncer(database.server, "transaction", "default_pool_size = 1") as port:
         url = database.url.replace(f":{database.server.port}/", f":{port}/")
@@ -240,7 +241,6 @@ def check_others_are_served(worker, step, futures, result):
         assert counts == [(0, 1)] * (CALLS - 1)
 
 
-@pytest.mark.extended
 @in_postgres
 @pytest.mark.parametrize("code", ["disk_full", "insufficient_privilege"])
 def test_the_error_of_one_row_fails_only_its_own_call(code, worker, database):
@@ -261,7 +261,6 @@ def test_the_error_of_one_row_fails_only_its_own_call(code, worker, database):
         database.execute(f"DROP TRIGGER refuse ON {name}")
 
 
-@pytest.mark.extended
 @in_postgres
 def test_a_locked_row_delays_only_its_own_call_and_costs_no_login(worker, database):
     backend = worker.sql("SELECT pg_backend_pid()")
@@ -412,7 +411,6 @@ def test_a_worker_on_sqlite_reuses_its_connection_while_it_consumes(worker, call
             closed.ask("SELECT 1")
 
 
-@pytest.mark.extended
 def test_an_unconfirmed_claim_costs_a_delayed_job_no_attempt(database, broker, monkeypatch):
     # While a synchronous standby is down, a commit takes effect although it is reported as failed.
     service, calls = Service("billing", database="unused.db"), []

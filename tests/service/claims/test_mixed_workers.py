@@ -11,7 +11,7 @@ from ciphermq import Service
 from service.helpers.service_processes import started
 from support.waiting import until
 
-pytestmark = pytest.mark.extended
+pytestmark = pytest.mark.long
 
 WORKER = """
 import asyncio, logging, sys, time

@@ -15,6 +15,8 @@ from ciphermq.service import attempt_counts
 from ciphermq.service.attempt_counts import FURTHER_COPY, CrashIsolation, MessageHistory
 from ciphermq.service.postgres import attempts
 
+pytestmark = pytest.mark.extended
+
 NOW = 1_800_000_000_000
 YEAR = 365 * 86_400_000
 BASE = bytes(range(16))

@@ -11,7 +11,7 @@ from ciphermq.service.postgres import claims as postgres_claims
 from support.queues.services import Order, place
 from support.waiting import until
 
-pytestmark = pytest.mark.extended
+pytestmark = pytest.mark.long
 
 PAUSED = 20
 

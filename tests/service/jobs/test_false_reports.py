@@ -12,6 +12,8 @@ from ciphermq.service import setup_warnings
 from support.queues.services import bill, billing_service, count_of, place
 from support.waiting import until
 
+pytestmark = pytest.mark.extended
+
 HOUR = 3600
 
 

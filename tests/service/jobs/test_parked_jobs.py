@@ -60,6 +60,7 @@ class Billing:
         until(lambda: self.service.state(job).status == "done")
 
 
+@pytest.mark.long
 def test_only_the_distant_jobs_that_the_service_handles_are_parked(where, broker, monkeypatch):
     monkeypatch.setattr(parking, "_PARKED_TOGETHER", 4)
     broker.connect_sync("audit").register_key()
@@ -94,6 +95,7 @@ def test_only_the_distant_jobs_that_the_service_handles_are_parked(where, broker
     assert billing.parked() == 8
 
 
+@pytest.mark.extended
 @in_sqlite
 def test_a_service_without_a_key_schedule_parks_nothing(where, broker):
     billing = Billing(broker, where, has_schedule=False)
@@ -101,6 +103,7 @@ def test_a_service_without_a_key_schedule_parks_nothing(where, broker):
     until(lambda: billing.delayed() == 1)
 
 
+@pytest.mark.extended
 @in_sqlite
 def test_a_parked_job_runs_once_when_it_is_due(where, broker, monkeypatch):
     billing = Billing(broker, where)
@@ -140,6 +143,7 @@ def test_a_job_leaves_an_hour_ahead_under_the_shortest_schedule():
     assert parking.horizon_ms(rotation, DAY_MS) == DAY_MS + HOUR_MS
 
 
+@pytest.mark.long
 @in_postgres
 def test_open_cancellations_hold_up_no_job_and_a_rollback_loses_none(where, broker, monkeypatch):
     billing = Billing(broker, where)

@@ -140,6 +140,7 @@ def let_parked_jobs_leave(monkeypatch):
     monkeypatch.setattr(parking, "horizon_ms", lambda _, at_ms: at_ms + 60 * DAY_MS)
 
 
+@pytest.mark.long
 def test_reminders_survive_the_manuals_steps(billing, monkeypatch):
     old = billing.serial
     late_web_process = billing.web_process(billing.copy_identity("stale"))
@@ -164,6 +165,7 @@ def test_reminders_survive_the_manuals_steps(billing, monkeypatch):
     assert (billing.failed(), billing.status()["held"]) == ({}, MANY - 1)
 
 
+@pytest.mark.long
 def test_a_reminder_at_the_broker_runs_once_and_its_old_copy_is_refused(billing):
     old = billing.serial
     billing.admin.pause_queue("billing")
@@ -196,6 +198,7 @@ def test_a_renewal_sends_nothing_again(billing):
     assert billing.messages("delayed") == MANY
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("moment", ["start", "new CRL"])
 def test_revoked_reminders_fail_at_once(billing, moment, monkeypatch):
     old = billing.serial
@@ -218,6 +221,7 @@ def test_revoked_reminders_fail_at_once(billing, moment, monkeypatch):
     billing.run_live_job()
 
 
+@pytest.mark.long
 def test_forged_reminders_fail_at_once(billing):
     without_key = remind(billing.service, delay=30 * DAY)
     until(lambda: billing.status()["parked"] == MANY)
@@ -233,6 +237,7 @@ def test_forged_reminders_fail_at_once(billing):
     assert billing.status()["certificates"] == {billing.serial: len(genuine)}
 
 
+@pytest.mark.long
 @in_postgres
 def test_a_revoked_reminder_fails_after_its_cancellation_is_rolled_back(billing, monkeypatch):
     old, jobs = billing.serial, remind(billing.service, delay=30 * DAY)
@@ -249,6 +254,7 @@ def test_a_revoked_reminder_fails_after_its_cancellation_is_rolled_back(billing,
     until(lambda: billing.failed().keys() == set(jobs))
 
 
+@pytest.mark.long
 def test_a_parked_job_without_its_key_is_reported_then_fails_and_can_be_retried(
     billing, monkeypatch, caplog
 ):
@@ -269,6 +275,7 @@ def test_a_parked_job_without_its_key_is_reported_then_fails_and_can_be_retried(
     assert (billing.failed(), billing.status().get("key_missing")) == ({}, None)
 
 
+@pytest.mark.long
 def test_a_replaced_relay_lets_a_parked_job_wait_for_the_new_relay(billing, monkeypatch, caplog):
     newer = billing.copy_identity("newer")
     enrol.renew_with_new_key(newer, authority=billing._ca, now_ms=now_ms(), passphrase=None)
@@ -287,6 +294,7 @@ def test_a_replaced_relay_lets_a_parked_job_wait_for_the_new_relay(billing, monk
     assert (billing.failed(), billing.status().get("key_missing")) == ({}, None)
 
 
+@pytest.mark.long
 @in_sqlite
 def test_a_job_that_is_retried_without_its_key_fails_again(billing, monkeypatch):
     jobs = remind(billing.web_process_with_newer_key(), delay=30 * DAY)
@@ -312,6 +320,7 @@ def test_other_rows_without_their_key_keep_their_order(billing, delay):
     until(lambda: {billing.service.state(job).status for job in jobs} == {"done"})
 
 
+@pytest.mark.long
 def test_status_names_the_old_certificate_while_a_stored_batch_has_its_signature(
     billing, monkeypatch
 ):

@@ -15,7 +15,7 @@ from service.helpers.service_processes import started
 from support.queues.services import dead_letters, place
 from support.waiting import until
 
-pytestmark = pytest.mark.extended
+pytestmark = pytest.mark.long
 
 HEAD = """
 import asyncio, os, time

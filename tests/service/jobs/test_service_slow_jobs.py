@@ -60,6 +60,7 @@ def queue(database, broker, monkeypatch):
     return counts
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("is_async", "batch", "sends", "size"),
     [(False, 1, 1, 50), (True, 1, 12, 1), (False, 64, 1, 50)],
@@ -89,6 +90,7 @@ def test_added_workers_get_prefetched_jobs(
     assert sum(len(each.started) for each in workers) == count
 
 
+@pytest.mark.long
 def test_shared_transactions_grow_for_fast_jobs_and_begin_small_in_the_next_backlog(
     queue, database, broker, shop
 ):

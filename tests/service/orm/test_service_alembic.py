@@ -117,6 +117,7 @@ def test_the_guides_filter_works_without_the_plugin(engine, run_service):
     assert changes(engine, MetaData(), include_name=options["include_name"], **without) == []
 
 
+@pytest.mark.long
 def test_flask_migrate_leaves_our_tables(engine, run_service, tmp_path):
     ours = run_service()
     url = engine.url.render_as_string(hide_password=False)

@@ -228,6 +228,7 @@ for row in connection.cursor().execute("SELECT number FROM notes"):
 """
 
 
+@pytest.mark.long
 def test_a_command_that_never_imports_the_service_can_write_in_a_loop(file, broker):
     broker.run(Service("billing", database=file), database=file)
     subprocess.run([sys.executable, "-c", COMMAND, file], check=True)

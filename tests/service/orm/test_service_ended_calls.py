@@ -30,6 +30,8 @@ from support.queues.services import count_of, time_out
 from support.sql.databases import django_connection
 from support.waiting import scaled, until
 
+pytestmark = pytest.mark.extended
+
 ROWS = 3000
 QUERY = "SELECT number FROM notes"
 ENDLESS = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n) SELECT count(*) FROM n"
@@ -142,7 +144,6 @@ def end_call(ending, message):
         getattr(message, ending)()
 
 
-@pytest.mark.extended
 @pytest.mark.usefixtures("full_groups")
 @pytest.mark.parametrize(
     ("stack", "kind"),

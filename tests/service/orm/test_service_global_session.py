@@ -138,6 +138,7 @@ def test_a_scoped_session_may_get_its_engine_late(engine, broker):
     assert stored(engine) == ["job 2"]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("where", ["postgres"], indirect=True)
 async def test_an_async_scoped_session_is_the_handlers(engine, broker):
     pool, calls = create_async_engine(engine.url), []
@@ -180,6 +181,7 @@ def test_the_current_application_counts_and_else_the_newest():
         assert session.connection().engine is db.engine
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("in_view", [False, True])
 def test_paired_listeners_see_every_change_or_are_warned_of_once(in_view, caplog):
     engine = create_engine("sqlite://")
@@ -277,6 +279,7 @@ def test_the_end_of_a_block_keeps_a_note_that_is_outside_the_session(is_joined):
     assert index == [note]
 
 
+@pytest.mark.long
 def test_the_flask_guides_test_passes(tmp_path):
     jobs, worker, test = programs("services/flask")
     shutil.copytree(ROOT / "examples/flask_service/blog", tmp_path / "blog")

@@ -41,6 +41,7 @@ def stored(database):
     return sorted(row[0] for row in database.rows("SELECT id FROM invoices"))
 
 
+@pytest.mark.long
 def test_the_guides_sqlalchemy_service_stores_and_answers_each_order(
     database, engine, broker, tmp_path, monkeypatch
 ):
@@ -63,6 +64,7 @@ def test_the_guides_sqlalchemy_service_stores_and_answers_each_order(
     assert sorted(answers) == stored(database) == [1, 2]
 
 
+@pytest.mark.long
 def test_after_commit_waits_for_the_real_commit(database, sessions, service, broker, shop, caplog):
     heard, calls = [], []
 
@@ -93,6 +95,7 @@ def test_after_commit_waits_for_the_real_commit(database, sessions, service, bro
     assert "no mail server" in caplog.text
 
 
+@pytest.mark.long
 def test_a_helper_that_joins_shares_the_handlers_objects(database, sessions, service, broker, shop):
     class Invoice:
         pass
@@ -153,6 +156,7 @@ def test_a_transaction_outside_a_handler_can_choose_its_isolation_level(database
         assert db.execute(show).fetchone() == ("serializable",)
 
 
+@pytest.mark.long
 def test_a_session_that_chooses_its_engine_itself_joins(database, engine, sessions, broker, shop):
     class Routing(Session):
         def get_bind(self, *_, **__):
@@ -172,6 +176,7 @@ def test_a_session_that_chooses_its_engine_itself_joins(database, engine, sessio
     assert stored(database) == [1]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("isolation", ["READ COMMITTED", "AUTOCOMMIT"])
 def test_a_handlers_second_session_reads_but_cannot_write(
     isolation, database, engine, sessions, service, broker, shop
@@ -194,6 +199,7 @@ def test_a_handlers_second_session_reads_but_cannot_write(
     assert sorted(stored(database)) == [1, 2]
 
 
+@pytest.mark.long
 def test_hooks_jobs_and_other_engines_may_write_through_a_second_session(
     database, engine, sessions, service, broker, shop
 ):

@@ -19,6 +19,8 @@ from ciphermq._common.telemetry.formats import parts
 from support.sql.databases import django_connection
 from support.user.pages import programs
 
+pytestmark = pytest.mark.extended
+
 
 def run(file, statement):
     with closing(sqlite3.connect(file)) as db, db:

@@ -11,7 +11,7 @@ from ciphermq import Service
 from support.queues.services import Order, place
 from support.waiting import until
 
-pytestmark = pytest.mark.extended
+pytestmark = pytest.mark.long
 
 
 def test_the_guards_closing_statements_share_one_round_trip(database, broker, shop):

@@ -96,6 +96,7 @@ def locked(database):
     return database
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", ["url", "url async", "django"])
 async def test_handlers_have_one_call_each_and_share_three(name, locked, broker, shop):
     worker = TopicWorker(name, broker, {"a": None, "b": None, "c": None, "fixed": 2})
@@ -115,6 +116,7 @@ async def test_handlers_have_one_call_each_and_share_three(name, locked, broker,
     assert locked.rows("SELECT count(DISTINCT pid) FROM backends") == [(8,)]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", ["url", "url async"])
 async def test_another_worker_gets_the_jobs_that_wait_for_a_spare_slot(
     name, locked, broker, shop, monkeypatch

@@ -33,6 +33,7 @@ async def fetch(stack, db, query):
     return tuple(await db.fetchrow(query) if stack.is_async else db.execute(query).fetchone())
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", OWN_POOLS)
 async def test_nothing_of_a_call_reaches_the_next(name, database, broker, shop):
     stack, seen = Stack(name), []
@@ -126,6 +127,7 @@ async def hooked_pool(kind, url, sql, exits):
     return engine
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("kind", ["pool psycopg", "pool asyncpg async", "engine psycopg"])
 @pytest.mark.parametrize("sends_first", [False, True])
 async def test_own_connections_have_the_schema_and_role_of_a_hook(
@@ -172,6 +174,7 @@ async def test_a_pool_that_connects_elsewhere_than_its_address_is_refused(databa
                 pass
 
 
+@pytest.mark.long
 def test_a_monitoring_agents_proxy_is_accepted_and_guarded(database, broker, shop, monkeypatch):
     connect = psycopg.connect
     monkeypatch.setattr(psycopg, "connect", lambda *a, **k: wrapt.ObjectProxy(connect(*a, **k)))
@@ -195,6 +198,7 @@ def test_a_monitoring_agents_proxy_is_accepted_and_guarded(database, broker, sho
     )
 
 
+@pytest.mark.long
 def test_the_database_itself_refuses_a_commit_that_passes_the_driver(database, broker, shop):
     service, answers = billing_service(), []
 
@@ -229,6 +233,7 @@ def test_only_a_statement_that_ends_the_transaction_is_refused(sql, ends):
     assert ends_transaction(sql) is ends
 
 
+@pytest.mark.long
 @pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")
 @pytest.mark.parametrize("name", ["url async", "pool psycopg async", "session asyncpg async"])
 async def test_a_statement_that_is_not_awaited_fails_the_call(name, database, broker, shop, caplog):
@@ -251,6 +256,7 @@ async def test_a_statement_that_is_not_awaited_fails_the_call(name, database, br
     assert ".execute` was not awaited" in caplog.text
 
 
+@pytest.mark.long
 async def test_an_async_handler_cannot_join_with_a_blocking_transaction(database, broker, shop):
     service = Service("billing", database=database.url, identity=broker.identity("billing"))
 
@@ -273,6 +279,7 @@ def test_a_send_without_its_db_first_says_how_to_write_it(where):
                 service.send(*arguments, to="shop")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", ["sqlite", "url", "session psycopg2", "django"])
 async def test_a_timeout_cancels_the_handlers_statement(name, database, file, broker, shop, caplog):
     stack, calls = Stack(name), []
@@ -294,6 +301,7 @@ async def test_a_timeout_cancels_the_handlers_statement(name, database, file, br
     assert "slow_at_first (test_service_connections.py" in caplog.text
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", ["pool psycopg async", "session asyncpg async"])
 async def test_tasks_that_outlive_a_failed_call_get_no_other_messages_connection(
     name, database, broker, shop

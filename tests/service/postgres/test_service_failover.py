@@ -52,6 +52,7 @@ async def billed(shop, *numbers):
     await asyncio.to_thread(until, lambda: all(shop.state(it).status == "done" for it in sent))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", ["url", "url async", "engine psycopg", "pool asyncpg async"])
 async def test_a_switchover_that_keeps_the_connections_needs_no_person(name, pair, broker, shop):
     stack = Stack(name)
@@ -69,6 +70,7 @@ async def test_a_switchover_that_keeps_the_connections_needs_no_person(name, pai
     assert pair.sql("SELECT count(*), count(DISTINCT id) FROM invoices") == [(10, 10)]
 
 
+@pytest.mark.long
 async def test_a_service_whose_pool_stays_read_only_exits(pair, broker, shop, monkeypatch):
     monkeypatch.setattr(postgres, "SERVICE_STALE_POOL", 0.2)
     stack = Stack("pool psycopg")

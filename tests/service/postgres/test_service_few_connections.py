@@ -41,6 +41,7 @@ def unblock_calls(tenant):
     tenant.database.execute("SELECT pg_advisory_unlock_all()")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("name", "options"),
     [
@@ -61,6 +62,7 @@ async def test_the_least_connections_serve_any_concurrency(name, options, databa
         assert count_of(tenant.service, FAILED) <= 1
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", ["url", "url async"])
 async def test_the_wait_for_a_connection_is_no_part_of_the_timeout(name, database, broker, shop):
     async with tenant_on(name, database, broker, shop) as tenant:
@@ -93,6 +95,7 @@ async def test_a_stop_ends_waiting_calls_and_frees_their_slots(name, database, b
         assert not worker._schedulers[-1].calls
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", ["url", "url async", "django"])
 async def test_connections_grow_to_the_most_and_go_back(name, database, broker, shop, monkeypatch):
     monkeypatch.setattr(call_slots, "SERVICE_FEWER_CALLS", 0.0)
@@ -113,6 +116,7 @@ async def test_connections_grow_to_the_most_and_go_back(name, database, broker, 
         await tenant.until(lambda: len(tenant.connections()) == KEPT)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", ["url", "url async", "django"])
 async def test_a_refused_login_closes_all_idle_connections(name, database, broker, shop):
     async with tenant_on(name, database, broker, shop) as tenant:
@@ -129,6 +133,7 @@ async def test_a_refused_login_closes_all_idle_connections(name, database, broke
         await tenant.until(lambda: not of_calls & set(tenant.connections()), seconds=scaled(20))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", ["url", "url async", "django"])
 async def test_a_busy_service_has_four_connections_beside_its_calls(name, database, broker, shop):
     async with tenant_on(name, database, broker, shop) as tenant:
@@ -164,6 +169,7 @@ def test_a_process_that_only_sends_keeps_no_connection(database, broker, monkeyp
     until(lambda: database.rows(sessions) == [(1,)])
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", ["url", "django"])
 async def test_a_login_that_a_pooler_queues_gets_an_idle_connections_slot(
     name, database, broker, shop, monkeypatch, caplog

@@ -56,6 +56,7 @@ class Billing:
         return self.separate_entries
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", ["url", "url async"])
 async def test_the_entry_joins_begin_whatever_a_handler_does(
     name, database, broker, shop, monkeypatch, caplog
@@ -118,6 +119,7 @@ async def test_no_statement_is_prepared_on_others_connections(
         assert await billing.handle(3) == 3
 
 
+@pytest.mark.long
 async def test_a_message_that_may_have_been_forgotten_gets_no_entry(
     database, broker, shop, monkeypatch
 ):

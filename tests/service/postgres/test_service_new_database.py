@@ -100,6 +100,7 @@ def consumes_receipts(broker):
         return [row["peer"] for row in client.rows("consumers", "billing/receipts-")]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("senders", ["billing", "*"])
 async def test_a_previews_workers_are_ready_but_run_no_job(
     worker, databases, broker, caplog, senders
@@ -122,7 +123,7 @@ async def test_a_previews_workers_are_ready_but_run_no_job(
     assert ["outbox relay" in each for each in errors(caplog, "already run")] == [True, True]
 
 
-@pytest.mark.extended
+@pytest.mark.long
 async def test_a_preview_waits_through_restarts_of_both(worker, databases, looks):
     production, preview = worker(0), worker(1)
     async with production.service.lifespan():
@@ -138,7 +139,7 @@ async def test_a_preview_waits_through_restarts_of_both(worker, databases, looks
     assert (production.jobs, preview.jobs) == (["first", "last"], [])
 
 
-@pytest.mark.extended
+@pytest.mark.long
 async def test_the_wait_after_the_other_workers_have_gone_is_limited(
     worker, databases, monkeypatch
 ):
@@ -153,7 +154,7 @@ async def test_the_wait_after_the_other_workers_have_gone_is_limited(
         await until_async(new.send("new"))
 
 
-@pytest.mark.extended
+@pytest.mark.long
 async def test_a_waiting_worker_reports_outages(worker, databases, broker, looks):
     production = worker(0)
     port = int(broker.url.rpartition(":")[2])
@@ -176,7 +177,7 @@ async def test_a_waiting_worker_reports_outages(worker, databases, broker, looks
         await until_async(lambda: alerts(broker) == {("new_database", "billing"): 1})
 
 
-@pytest.mark.extended
+@pytest.mark.long
 async def test_an_outage_of_the_broker_doesnt_count_as_the_other_workers_absence(
     worker, databases, broker, looks, monkeypatch
 ):
@@ -196,6 +197,7 @@ async def test_an_outage_of_the_broker_doesnt_count_as_the_other_workers_absence
         await looks(15)  # a service that has stopped waiting looks no more
 
 
+@pytest.mark.long
 async def test_a_new_database_works_once_the_other_workers_are_stopped(worker, broker):
     old, new = worker(0), worker(1)
     async with AsyncExitStack() as stack:
@@ -209,7 +211,7 @@ async def test_a_new_database_works_once_the_other_workers_are_stopped(worker, b
     assert (old.jobs, new.jobs) == (["old"], ["new"])
 
 
-@pytest.mark.extended
+@pytest.mark.long
 async def test_a_new_database_joins_once_a_relay_has_run_on_it(worker, databases, broker, caplog):
     old, new = worker(0), worker(1)
     async with AsyncExitStack() as stack:
@@ -224,7 +226,7 @@ async def test_a_new_database_joins_once_a_relay_has_run_on_it(worker, databases
         await until_async(lambda: not alerts(broker))
 
 
-@pytest.mark.extended
+@pytest.mark.long
 async def test_a_preview_waits_although_productions_relay_is_separate(worker, databases, broker):
     production, preview = worker(0), worker(1)
     production.send("first")
@@ -249,7 +251,7 @@ def job(what: str, db):
 """
 
 
-@pytest.mark.extended
+@pytest.mark.long
 async def test_a_preview_waits_for_the_workers_of_a_release(
     worker, databases, broker, previous_release, tmp_path
 ):
@@ -262,6 +264,7 @@ async def test_a_preview_waits_for_the_workers_of_a_release(
             assert preview.is_waiting()
 
 
+@pytest.mark.long
 async def test_a_service_without_own_jobs_may_have_several_inboxes_and_logs(worker, caplog):
     both = [worker(number, senders="shop") for number in (0, 1)]
     async with AsyncExitStack() as stack:
@@ -271,7 +274,7 @@ async def test_a_service_without_own_jobs_may_have_several_inboxes_and_logs(work
     assert len(errors(caplog)) == 2
 
 
-@pytest.mark.extended
+@pytest.mark.long
 async def test_a_branch_waits_and_a_replica_doesnt(worker, databases, broker, caplog):
     production, previews = [worker(0), worker(0)], [worker(1), worker(1)]
     async with AsyncExitStack() as stack:
@@ -288,7 +291,7 @@ async def test_a_branch_waits_and_a_replica_doesnt(worker, databases, broker, ca
     assert [address in each for each in errors(caplog, "already run")] == [True, True]
 
 
-@pytest.mark.extended
+@pytest.mark.long
 @pytest.mark.parametrize("remedy", ["stop the copy", "override"])
 async def test_production_returns_after_a_copy_got_in(remedy, worker, databases, broker, caplog):
     production, copy = worker(0), worker(1)
@@ -320,7 +323,7 @@ async def test_production_returns_after_a_copy_got_in(remedy, worker, databases,
     assert errors(caplog) == []
 
 
-@pytest.mark.extended
+@pytest.mark.long
 async def test_a_restored_database_starts_at_once(worker, databases, caplog):
     old, restored = worker(0), worker(1)
     async with old.service.lifespan():
@@ -334,7 +337,7 @@ async def test_a_restored_database_starts_at_once(worker, databases, caplog):
     assert errors(caplog) == []
 
 
-@pytest.mark.extended
+@pytest.mark.long
 async def test_a_replica_joins_quietly_after_a_failover(worker, databases, caplog, monkeypatch):
     monkeypatch.setattr(second_database, "_POLL", 1.0)
     running, joining = worker(0), worker(0)
@@ -348,7 +351,7 @@ async def test_a_replica_joins_quietly_after_a_failover(worker, databases, caplo
     assert errors(caplog) == []
 
 
-@pytest.mark.extended
+@pytest.mark.long
 async def test_a_lost_database_is_replaced_beside_its_workers(
     worker, databases, broker, caplog, monkeypatch
 ):
@@ -392,7 +395,7 @@ async def test_replicas_that_start_together_dont_wait_for_each_other(worker, cap
     assert errors(caplog) == []
 
 
-@pytest.mark.extended
+@pytest.mark.long
 async def test_other_queues_and_outboxes_raise_no_alarm(worker, broker, caplog, tmp_path):
     workers = [worker(0), worker(0), worker(1, queue="reports")]
     async with AsyncExitStack() as stack:
@@ -409,7 +412,7 @@ async def test_other_queues_and_outboxes_raise_no_alarm(worker, broker, caplog, 
     assert errors(caplog) == []
 
 
-@pytest.mark.extended
+@pytest.mark.long
 async def test_a_groups_members_share_its_queue_from_their_own_databases(worker, broker, caplog):
     names = ["billing", "archive"]
     for name in names:
@@ -424,7 +427,7 @@ async def test_a_groups_members_share_its_queue_from_their_own_databases(worker,
     assert (members[0].jobs + members[1].jobs, errors(caplog)) == (["job", "job"], [])
 
 
-@pytest.mark.extended
+@pytest.mark.long
 async def test_a_groups_member_on_a_second_database_only_logs(worker, broker, caplog):
     broker.connect_sync("shop").groups.create("shop/work", ["billing"])
     async with AsyncExitStack() as stack:

@@ -108,6 +108,7 @@ async def test_a_send_that_is_not_awaited_rolls_its_transaction_back(database, b
     assert database.rows("SELECT to_regclass('orders')") == [(None,)]
 
 
+@pytest.mark.long
 def test_replicas_share_the_work_and_the_relay(database, broker):
     replicas = [billing_service(), billing_service()]
     for service in replicas:
@@ -121,6 +122,7 @@ def test_replicas_share_the_work_and_the_relay(database, broker):
     assert invoices(replicas[1]) == list(range(20))
 
 
+@pytest.mark.long
 async def test_a_service_waits_for_its_database_without_using_attempts(
     database, broker, shop, caplog, monkeypatch
 ):
@@ -185,6 +187,7 @@ async def hang(order: Order, db):
     await asyncio.Event().wait()
 
 
+@pytest.mark.long
 def test_a_message_that_always_times_out_is_one_dead_letter(database, broker, shop, monkeypatch):
     monkeypatch.setattr(worker, "_ONE_HUNG", 1000)  # a busy machine is slow to cancel
     broker.connect_sync("billing").update_queue("billing", max_tries=1)

@@ -20,7 +20,7 @@ from support.queues.services import Order, place
 from support.user.pages import programs
 from support.waiting import until
 
-pytestmark = pytest.mark.extended
+pytestmark = pytest.mark.long
 
 SERVICE = """
 import functools, json, logging, os, threading
@@ -271,7 +271,6 @@ def test_sentry_gets_first_and_last_failures_without_variables(tmp_path):
     assert CARD in json.dumps(own)  # the application's own events keep their variables
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("kind", ["plain", "async", "batch", "receiver"])
 def test_no_integration_uploads_a_payload(tmp_path, database, kind):
     """Each call also has its own tags, breadcrumbs and trace."""

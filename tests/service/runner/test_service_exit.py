@@ -110,6 +110,7 @@ except CommandError:
 """
 
 
+@pytest.mark.long
 @pytest.mark.needs("django")
 def test_call_command_leaves_the_exit_to_its_caller():
     assert b"has finished" in subprocess.check_output([sys.executable, "-c", CALLS_COMMAND])
@@ -228,6 +229,7 @@ def kill_and_await_rollback(worker, database):
     until(lambda: not database.rows(OPEN_TRANSACTIONS), "the worker's transaction has ended")
 
 
+@pytest.mark.long
 def test_descendants_keep_no_connection_that_a_handler_first_used_after_their_fork(
     tmp_path, broker, shop, database, monkeypatch
 ):
@@ -267,6 +269,7 @@ def report(order: dict, db):
 """
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "pool", ["text = str", ENGINE + "from sqlalchemy import text"], ids=["url", "engine"]
 )
@@ -320,6 +323,7 @@ def call_webhook(order: dict):
 """
 
 
+@pytest.mark.long
 def test_kills_do_not_make_the_jobs_of_a_paused_key_hold_up_the_queue(tmp_path, broker, shop):
     for number in range(-20, 0):  # as candidates, these would be isolated for 200 s
         (sent,) = place(shop, number)
@@ -331,6 +335,7 @@ def test_kills_do_not_make_the_jobs_of_a_paused_key_hold_up_the_queue(tmp_path, 
             until(lambda sent=sent: shop.state(sent).status == "done", "the other customer's job")
 
 
+@pytest.mark.long
 def test_a_payload_that_crashes_the_key_function_becomes_a_dead_letter(tmp_path, broker, shop):
     broker.connect_sync("billing").update_queue("billing", max_tries=2)
     *_, healthy = place(shop, -1, -2, 666, 1)

@@ -126,6 +126,7 @@ LOGGING = {{"version": 1, "handlers": {{"all": {{"class": "logging.StreamHandler
 """
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("config", "has_own_info", "has_our_info"),
     [

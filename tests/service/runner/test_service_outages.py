@@ -149,6 +149,7 @@ def test_only_the_databases_alerts_on_a_certificate_are_permanent(alert, monkeyp
     assert found == {"CERTIFICATE" not in alert.name and "UNKNOWN_CA" not in alert.name}
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("kind", "name", "part"), matrix(TEMPORARY, PARTS))
 async def test_a_temporary_refusal_is_waited_out(kind, name, part, database, broker, shop):
     """One service passes through all moments, since its start costs more than an outage."""
@@ -182,6 +183,7 @@ async def test_a_permanent_refusal_ends_the_start(kind, name, database, broker):
             await tenant.until(lambda: False)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("kind", "name", "part", "moment"),
     matrix(PERMANENT, [(*each, moment) for each in PARTS for moment in (BEFORE, AFTER)]),
@@ -199,6 +201,7 @@ async def test_a_permanent_refusal_ends_the_service(
             await tenant.until(lambda: False)
 
 
+@pytest.mark.long
 async def test_a_silent_login_is_no_hung_handler(database, broker, shop):
     async with tenant_on("url", database, broker, shop) as tenant:
         await tenant.start(concurrency=1, timeout=1)
@@ -211,6 +214,7 @@ async def test_a_silent_login_is_no_hung_handler(database, broker, shop):
         await tenant.billed(1)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", ["url", "url async", "django"])
 async def test_a_statements_error_ends_it_only_on_a_new_connection_too(
     name, database, broker, shop
@@ -229,6 +233,7 @@ async def test_a_statements_error_ends_it_only_on_a_new_connection_too(
             await tenant.until(lambda: False)
 
 
+@pytest.mark.long
 async def test_a_pause_for_the_database_stays_short(database, broker, shop, monkeypatch):
     monkeypatch.setattr(handling, "REQUEUE_PAUSE_INITIAL", 3600.0)
     monkeypatch.setattr(handling, "REQUEUE_PAUSE_MAX", 3600.0)
@@ -311,6 +316,7 @@ def broker_refusals(monkeypatch):
     return kinds
 
 
+@pytest.mark.long
 async def test_the_brokers_temporary_refusals_are_waited_out(
     database, broker, shop, broker_refusals
 ):

@@ -21,6 +21,8 @@ from ciphermq.testing import TemporaryBroker
 from support.queues.services import Order, dead_letters, place
 from support.waiting import TIMEOUT, until
 
+pytestmark = pytest.mark.extended
+
 MODULE = """
 import os, threading
 import ciphermq
@@ -54,7 +56,6 @@ def running(
             process.kill()
 
 
-@pytest.mark.extended
 def test_a_service_waits_for_the_broker_serves_probes_and_ends_on_sigterm(
     tmp_path, broker, shop, free_port
 ):
@@ -86,7 +87,7 @@ def test_a_service_waits_for_the_broker_serves_probes_and_ends_on_sigterm(
         assert process.wait() == 0
 
 
-@pytest.mark.extended
+@pytest.mark.long
 def test_a_hung_handler_ends_the_process(tmp_path, broker, shop):
     place(shop, 13)
     with running(broker, tmp_path, "app.py", timeout=0.2) as process:
@@ -106,7 +107,6 @@ def test_a_message_that_kills_the_process_is_one_dead_letter(tmp_path, broker, s
     assert dead_letters(broker) == [("timeout", "")]
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("target", ["missing:service", "app:missing"])
 def test_a_wrong_target_is_named(target, tmp_path, broker):
     with running(broker, tmp_path, target) as process:
@@ -114,7 +114,6 @@ def test_a_wrong_target_is_named(target, tmp_path, broker):
         assert process.wait() == 2
 
 
-@pytest.mark.extended
 async def test_a_web_server_starts_without_the_broker_and_ends_with_its_service(file, broker):
     service = Service("billing", database=file, identity=broker.identity("billing"))
     app, signals = FastAPI(lifespan=service.lifespan), []

@@ -55,6 +55,7 @@ if __name__ == "__main__":
 """
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT], ids=["TERM", "INT"])
 @pytest.mark.parametrize("command", [UVICORN, GUNICORN], ids=["uvicorn", "gunicorn"])
 def test_a_signal_ends_a_web_server_that_waits(command, number, tmp_path, broker, free_port):
@@ -66,6 +67,7 @@ def test_a_signal_ends_a_web_server_that_waits(command, number, tmp_path, broker
         assert "SIGKILL" not in program.log
 
 
+@pytest.mark.long
 def test_gunicorn_outlasts_a_reload_while_it_waits(tmp_path, broker, free_port):
     with started(broker, tmp_path, WEB.format(port=free_port), GUNICORN) as program:
         for workers in (1, 2, 3):
@@ -89,6 +91,7 @@ async def test_stop_ends_a_lifespan_whose_database_does_not_answer(broker):
     assert handlers == [signal.getsignal(each) for each in (signal.SIGTERM, signal.SIGINT)]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("command", ["ciphermq run app", "app"])
 def test_forked_children_have_the_former_handlers(command, tmp_path, broker, shop):
     place(shop, 1)
@@ -115,6 +118,7 @@ if __name__ == "__main__":
 """
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("command", ["ciphermq run app", "app"])
 def test_a_forwarded_signal_lets_the_running_job_finish(command, tmp_path, broker, shop):
     """A platform signals the worker, and so does the wrapper that has started the worker."""

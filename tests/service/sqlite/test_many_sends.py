@@ -5,8 +5,12 @@ from __future__ import annotations
 import sqlite3
 from contextlib import closing
 
+import pytest
+
 from ciphermq import Service
 from ciphermq.client.outbox import marks
+
+pytestmark = pytest.mark.extended
 
 _COMPLETE_ROWS = """
     SELECT receivers FROM ciphermq_outbox_waiting w

@@ -20,6 +20,8 @@ from support.queues.services import Order, place
 from support.sql.databases import django_connection
 from support.waiting import TIMEOUT, until
 
+pytestmark = pytest.mark.extended
+
 
 def delete(file: Path) -> None:
     for each in file.parent.glob(f"{file.name}*"):

@@ -22,6 +22,8 @@ from support.queues.services import Order, bill, billing_service, invoices, plac
 from support.user.pages import blocks
 from support.waiting import TIMEOUT
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.mark.parametrize("annotation", [bytes, str, Message])
 def test_a_process_that_only_sends_uses_its_own_transactions(annotation, file, broker):

@@ -17,6 +17,8 @@ from ciphermq.service.sqlite.guard import SqliteGuard
 from ciphermq.service.sqlite.standing_authoriser import StandingAuthoriser
 from support.queues.services import Order, billing_service, invoices, place
 
+pytestmark = pytest.mark.extended
+
 CONTROLS = [
     "COMMIT",
     "END",
@@ -107,6 +109,7 @@ def test_later_calls_compile_no_statement_again(file, broker, monkeypatch):
     assert invoices(handler.service) == [1, 1, 1]
 
 
+@pytest.mark.long
 def test_a_handler_cannot_repeat_the_services_own_statements(handler):
     for control in CONTROLS:
         # The service has now run all its statements on this connection: the ROLLBACK for the

@@ -11,6 +11,8 @@ import sqlalchemy
 from ciphermq import Service
 from ciphermq.errors import UsageError
 
+pytestmark = pytest.mark.extended
+
 KINDS = {
     "path": lambda name: name,
     "url": lambda name: f"sqlite:///{name}",
@@ -59,7 +61,6 @@ def test_a_file_that_the_scripts_own_connection_has_created_is_refused(define, t
             define("shop.db").send(db, "report", to="shop")
 
 
-@pytest.mark.extended
 async def test_a_script_sends_from_any_directory_in_which_a_worker_has_run(define, tmp_path):
     with chdir(tmp_path / "shop"):
         script = define("shop.db")

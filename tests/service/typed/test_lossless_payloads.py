@@ -241,7 +241,7 @@ def test_one_inexact_record_among_many_is_noticed(odd):
     assert not lossless.is_lossless(holder([*[Line()] * 50, odd, *[Line()] * 50]))
 
 
-@pytest.mark.extended
+@pytest.mark.long
 def test_generated_values_have_the_same_outcome_when_read_back():
     values = (case(seed).value for seed in range(sized(200, soak=3000)))
     accepted = list(filter(lossless.is_lossless, values))

@@ -14,7 +14,7 @@ from service.helpers.generated_payloads import case, content, outcome, sent
 from support.released import RELEASE_B3, environment, source_of
 from support.suite.soak import sized
 
-pytestmark = pytest.mark.extended
+pytestmark = pytest.mark.long
 
 SEEDS = range(sized(200, soak=3000))
 

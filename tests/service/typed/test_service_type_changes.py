@@ -38,6 +38,7 @@ def send(shop, *values):
         return [shop.send(db, each, to="billing") for each in values]
 
 
+@pytest.mark.long
 def test_a_deploy_in_the_wrong_order_is_repaired_by_a_redrive(
     file, broker, shop, caplog, monkeypatch
 ):

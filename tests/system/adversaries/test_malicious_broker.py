@@ -47,6 +47,8 @@ from support.security.adversary_kit import (
 from support.security.sealing import MemoryAuthority
 from support.security.trails import rewrite
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.fixture
 def own_key(broker: Broker) -> Signer:

@@ -16,7 +16,7 @@ from support.suite.soak import sized
 from support.waiting import TIMEOUT
 from system.helpers import keyed_worker
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(580)]
+pytestmark = [pytest.mark.extended, pytest.mark.slow, pytest.mark.timeout(580)]
 
 MESSAGES = sized(600, soak=10_000)
 VICTIMS = sized(["worker", "broker", "worker"], soak=["worker", "broker"] * 5)

@@ -22,7 +22,7 @@ from ciphermq.cli.common.errors import CONNECTION
 from ciphermq.testing.processes import CommandProcess, TemporaryDeployment, free_port
 from support.waiting import TIMEOUT
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(400)]
+pytestmark = [pytest.mark.extended, pytest.mark.slow, pytest.mark.timeout(400)]
 
 FIRST, SEEDS = (int(n) for n in os.environ.get("CRASH_SEEDS", "1+1").split("+"))
 """``CRASH_SEEDS=100+40 make test-all ARGS=tests/system/crash`` tries forty others."""

@@ -123,6 +123,7 @@ loop.run_until_complete(client.close())
 """
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("fork", ["fork_with_hooks", "fork_without_hooks"])
 def test_children_that_go_on_with_their_parents_client_have_their_own_tls_and_numbers(broker, fork):
     ended = subprocess.run(

@@ -18,6 +18,8 @@ from support.queues.deployment import Deployment, make_deployment
 from support.released import RELEASE_2_2, environment, source_of
 from support.waiting import TIMEOUT
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.fixture
 def deployment(tmp_path: Path) -> Deployment:
@@ -42,7 +44,6 @@ async def test_only_outdated_releases_of_ciphermq_are_refused(
                 await client.register_key()
 
 
-@pytest.mark.extended
 async def test_a_client_of_2_2_exits_with_the_advice(
     deployment: Deployment, tmp_path_factory: pytest.TempPathFactory
 ) -> None:
@@ -59,7 +60,7 @@ async def test_a_client_of_2_2_exits_with_the_advice(
     assert "upgrade the client" in " ".join(said.decode().split())
 
 
-@pytest.mark.extended
+@pytest.mark.long
 async def test_a_broker_of_2_2_is_refused_unless_another_server_is_current(
     deployment: Deployment, tmp_path: Path, tmp_path_factory: pytest.TempPathFactory
 ) -> None:

@@ -121,6 +121,7 @@ since_3_0 = pytest.mark.parametrize(
 )
 
 
+@pytest.mark.long
 def test_all_that_waits_comes_once_and_in_order(stored: Deployment) -> None:
     """Journal, catalog, Inbox, Outbox, identities and key records, in one run."""
     stored.serve()
@@ -135,6 +136,7 @@ def test_all_that_waits_comes_once_and_in_order(stored: Deployment) -> None:
     assert {"exchange": "orders", "queue": "jobs", "routing_key": "eu.#"} in bindings
 
 
+@pytest.mark.long
 @since_b1
 def test_stored_groups_delays_large_payloads_and_audit_trail_are_read(stored: Deployment) -> None:
     stored.now += 3600  # the delay
@@ -209,6 +211,7 @@ def test_a_sealed_amqp_message_opens(stored: Deployment) -> None:
     assert stored.run_python("-c", _OPEN_AMQP) == "2 chairs\n"
 
 
+@pytest.mark.long
 def test_an_exported_identity_is_taken(stored: Deployment) -> None:
     stored.run("identity", "import", "carol.identity", "--to", "carol", broker=False)
     shown = stored.run("identity", "show", "carol", "--json", broker=False)

@@ -18,7 +18,7 @@ from ciphermq.version import __version__
 from support.machine.faketime import LIBRARY, needs_faketime
 from support.waiting import TIMEOUT
 
-pytestmark = pytest.mark.extended
+pytestmark = pytest.mark.long
 
 HOUR = 3600
 DAY = 24 * HOUR

@@ -30,6 +30,8 @@ from support.sql.postgres import (
     shared_postgres,
 )
 
+pytestmark = pytest.mark.extended
+
 __all__ = ["short_intervals"]
 
 

@@ -15,7 +15,7 @@ from support.waiting import until
 from v1.helpers.classic import ClassicDeployment
 from v1.helpers.v1_server import write_config
 
-pytestmark = pytest.mark.extended
+pytestmark = pytest.mark.long
 
 COUNT = 3000
 KILLS = sized(2, soak=20)

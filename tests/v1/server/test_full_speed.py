@@ -35,6 +35,8 @@ from v1.helpers.v1_little_server import LittleServer
 from v1.helpers.v1_rig import V1Rig
 from v1.helpers.v1_server import receiving
 
+pytestmark = pytest.mark.extended
+
 PRIVATE = bytes(range(32))
 PUBLIC = encode(bindings.crypto_scalarmult_base(PRIVATE))
 BINDING = Binding("q", "x", "k")
@@ -188,7 +190,7 @@ async def test_a_server_that_takes_one_read_as_one_command_gets_one_at_a_time(
     assert (run.most_in_flight, run.events["retry"], pauses) == (1, 0, [])
 
 
-@pytest.mark.extended
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("kind", "version"), [(DiscardingReceiver, "1.4.0"), (Receiver, "1.4"), (Receiver, "1.5")]
 )

@@ -34,7 +34,7 @@ from support.waiting import TIMEOUT, until_async
 from v1.helpers.signing import signed_key
 from v1.helpers.v1_rig import V1Rig
 
-pytestmark = pytest.mark.both_engines
+pytestmark = [pytest.mark.extended, pytest.mark.both_engines]
 
 KEY, OTHER_KEY = V1Key(bytes(range(32))), V1Key(bytes(range(1, 33)))
 DIALECT = Dialect(SessionSeal.V1_4)

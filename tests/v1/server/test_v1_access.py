@@ -17,6 +17,8 @@ from support.queues.server_rig import Refuses
 from support.queues.v1_clients import TLS_1_2, TLS_1_3
 from v1.helpers.v1_rig import V1Rig
 
+pytestmark = pytest.mark.extended
+
 LINES: dict[type, str] = {
     messages.V1DeclareQueue: "declare_queue new",
     messages.V1DeclareExchange: "declare_exchange new",

@@ -9,6 +9,8 @@ from ciphermq.server.broker.records import RecordKind
 from ciphermq.server.journal import Journal
 from v1.helpers.v1_rig import message
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.mark.parametrize("then", [[], [f"publish x k {message('next')}"]], ids=["alone", "publish"])
 async def test_the_acks_of_one_read_are_spooled_together_and_first(

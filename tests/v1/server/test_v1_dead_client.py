@@ -11,6 +11,8 @@ import pytest
 from ciphermq.transport import tcp_keepalive
 from ciphermq.transport.options import LinkOptions
 
+pytestmark = pytest.mark.extended
+
 SO_ATTACH_FILTER = 26
 
 

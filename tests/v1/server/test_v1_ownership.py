@@ -25,7 +25,7 @@ from support.queues.engines import Engine
 from support.queues.server_rig import Rig
 from v1.helpers.v1_rig import Peer, V1Rig, message
 
-pytestmark = pytest.mark.both_engines
+pytestmark = [pytest.mark.extended, pytest.mark.both_engines]
 
 IMPLIED = AccessSection(rules=(SHARED_EXCHANGES,))
 SUBSCRIBED = "Subscribed to queue"

@@ -22,6 +22,8 @@ from support.queues.v1_clients import TLS_1_2, TLS_1_3, encode
 from support.waiting import until_async
 from v1.helpers.v1_rig import V1Rig, message
 
+pytestmark = pytest.mark.extended
+
 PUBLIC = encode(bindings.crypto_scalarmult_base(bytes(range(32))))
 
 

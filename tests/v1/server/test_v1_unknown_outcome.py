@@ -13,6 +13,8 @@ from ciphermq.server.engine.interface import Published, PublishRequest
 from ciphermq.server.journal import OsFiles
 from v1.helpers.v1_rig import Peer, V1Rig, message
 
+pytestmark = pytest.mark.extended
+
 ONE = f"publish x k {message('m1')}"
 BATCH = f"publish_batch x k [{message('m1')}, {message('m2')}]"
 
