@@ -22,7 +22,7 @@ from support.waiting import scaled
 
 _OF_THE_PROCESS: Final = (
     *(f"ciphermq {name}" for name in ("work", "client", "keepalive", "token", "claims")),
-    *("asyncio_", "uvloop_", "ThreadPoolExecutor-"),  # pools, such as a loop's or asgiref's
+    *("asyncio_", "uvloop_", "ThreadPoolExecutor-", "AnyIO worker"),  # libraries' pools
     "pytest_timeout ",  # the test's time limit, on Windows
 )
 """The names of the threads that belong to no caller, and do nothing while unused."""
